@@ -39,8 +39,14 @@ fn add(a: f64, b: f64) -> (f64, f64) {
 #[inline]
 fn apart(sum: f64, rest: f64) -> (f64, f64) {
     const SMALL: f64 = f64::EPSILON * 4096.0;
-    if rest.abs() > sum.abs() * SMALL {
+    // A call keeps this a branch. Otherwise both results are computed, and each sum waits for the one before.
+    #[cold]
+    #[inline(never)]
+    fn normalize(sum: f64, rest: f64) -> (f64, f64) {
         add(sum, rest)
+    }
+    if rest.abs() > sum.abs() * SMALL {
+        normalize(sum, rest)
     } else {
         (sum, rest)
     }
@@ -100,7 +106,7 @@ impl Total {
 impl Total {
     /// Whether `add` and `mean` can be used.
     pub(super) fn is_plain(&self) -> bool {
-        !self.reduced
+        !self.reduced && self.sum.is_finite()
     }
 
     /// Add a number like `push`. Valid while the sum is in the range of a float.

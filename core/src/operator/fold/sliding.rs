@@ -58,13 +58,33 @@ impl<P: Part> Sliding<P> {
 }
 
 impl Sliding<Total> {
+    /// Like `turn_over`, but faster for floats with a finite sum.
+    fn turn_over_floats(&mut self) {
+        let mut total = Total::default();
+        self.older
+            .extend(self.newer.iter().rev().map(move |number| {
+                total.add(match number {
+                    Number::Float(float) => *float,
+                    Number::Int(_) => f64::NAN,
+                });
+                total
+            }));
+        if self.older.last().is_some_and(Total::is_plain) {
+            self.newer.clear();
+            self.total = Total::default();
+        } else {
+            self.older.clear();
+            self.turn_over(What::Mean);
+        }
+    }
+
     /// Add floats like `push`, and return the mean after each, as `value` would give it.
     pub(super) fn means(&mut self, mut floats: &[f64], size: usize) -> Vec<f64> {
         let none = Total::default();
         let mut means = Vec::with_capacity(floats.len());
         while !floats.is_empty() {
             if self.older.is_empty() && self.newer.len() >= size {
-                self.turn_over(What::Mean);
+                self.turn_over_floats();
             }
             // The number of steps until the newer numbers become the older ones. Each step removes an older number, if
             // there is one.
