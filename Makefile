@@ -1,6 +1,6 @@
 # Every target works in a new clone. It first creates .venv and builds what has changed.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap up test check fix types lock docs wheels ci
+.PHONY: help bootstrap up test test-slow check fix types lock docs wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -13,6 +13,7 @@ ARGS ?=
 help:
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
 	echo 'make test             run the Rust and Python tests'
+	echo 'make test-slow        run the long tests: many processes, random faults, a browser'
 	echo 'make check            check format, lints, types, layers and generated files, without changing anything'
 	echo 'make fix              format the code, apply automatic fixes, and write generated files'
 	echo 'make docs             build the manual into target/site, and run the code in it'
@@ -28,7 +29,10 @@ up: bootstrap
 
 test: bootstrap
 	cargo test --quiet --workspace
-	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder $(ARGS)
+	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder -m "not slow" $(ARGS)
+
+test-slow: bootstrap
+	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder -m slow $(ARGS)
 
 check: bootstrap
 	cargo fmt --all --check
