@@ -160,13 +160,13 @@ async def test_hw38_acknowledgement_subjects_of_both_forms_are_reply_subjects(
         transport: Any = store.hub.session.runtime.transport
         client = transport._connection.client
         read = store.hub.session.runtime.subjects.route_any_site("d", SECRET.addr)
-        sid = next(sid for sid, one in client._subs.items() if one.subject == read)
+        sid = next(sid for sid, one in client._subscribers.items() if one.subject == read)
         for number in range(VARIANTS):
             fields = [str(store.rng.choice((number, 2**64, "x", "-1"))) for _ in range(6)]
             old = ["$JS", "ACK", "KEEP", "c", *fields[:5]]
             new = ["$JS", "ACK", "hub-domain", "account", "KEEP", "c", *fields[:5], "token"][: 9 + number % 4]
-            reply = ".".join(old if number % 2 else new).encode()
-            await client._process_msg(sid, store.subject.encode(), reply, seen[0].data, None)
+            reply = ".".join(old if number % 2 else new)
+            client._deliver(sid, Message(store.subject, seen[0].data, reply))
         await until(lambda: store.rejected().get("replay", 0) >= before.get("replay", 0) + VARIANTS + 4)
         assert store.rejected()["replay"] == before.get("replay", 0) + VARIANTS + 4
         await subscription.close()

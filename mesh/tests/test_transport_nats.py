@@ -60,7 +60,9 @@ async def test_no_message_of_a_peer_ends_the_reader(broker: NatsBroker) -> None:
     await hostile.close()
 
 
-async def test_behind_waits_for_what_another_subscription_has_not_handled_yet(broker: NatsBroker) -> None:
+async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the_connection(
+    broker: NatsBroker,
+) -> None:
     """A checkpoint on one subject speaks of frames on another: they stand before it on the wire."""
     one, two = broker.client("one", OPEN), broker.client("two", OPEN)
     await one.connect()
@@ -75,18 +77,13 @@ async def test_behind_waits_for_what_another_subscription_has_not_handled_yet(br
 
     await two.subscribe("mark", at_the_mark)
     frames = await two.subscribe("frame", lambda message: handled.append(message.data))
-    overtaken = False
-    overtaken = False
     for round_ in range(1, 21):
-        # Both in one piece with the frames: the first wakes the task that then handles the second too early.
         await one.publish("mark", b"")
         for _ in range(20):
             await one.publish("frame", b"x")
         await one.publish("mark", b"now")
         at_once, behind = await asyncio.wait_for(found.get(), 30)
-        overtaken |= at_once < 20 * round_
-        assert behind == 20 * round_
-    assert overtaken, "the mark was never handled first: this test proves nothing"
+        assert at_once == behind == 20 * round_
     await one.close()
     await two.close()
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import base64
 from dataclasses import dataclass
+from functools import cached_property
 
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, WiringError
@@ -34,14 +35,14 @@ def cluster_text(cluster: bytes) -> str:
     return base64.b32encode(cluster).decode().rstrip("=").lower()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Subjects:
     """The subjects of one mesh, for the nodes of one site."""
 
     cluster: bytes
     site: str = "local"
 
-    @property
+    @cached_property
     def root(self) -> str:
         """The prefix of every subject of this mesh."""
         return f"mf.{cluster_text(self.cluster)}"

@@ -102,6 +102,10 @@ class GrantBook:
         self._grants.setdefault(grant.tag, {})[grant.hash] = grant
         self._decisions.clear()
 
+    def has(self, holder: bytes, raw: bytes) -> bool:
+        """Return whether this record of a grant is stored for a node, so that it need not be parsed again."""
+        return any(grant.raw == raw for grant in self._grants.get(holder, {}).values())
+
     def show(self, holder: bytes, grant: Grant, now_ms: int) -> None:
         """Verify and store a grant that a node presents as its own.
 

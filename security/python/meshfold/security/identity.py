@@ -12,6 +12,7 @@ import os
 import struct
 import time
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -51,7 +52,7 @@ class Identity:
     issuer_pub: bytes
     raw: bytes
 
-    @property
+    @cached_property
     def tag(self) -> bytes:
         """The first 8 bytes of SHA-256 of `node_pub`."""
         return tag_of(self.node_pub)

@@ -151,6 +151,8 @@ class Runtime:
     def add_grants(self, holder: Identity, grants: Iterable[bytes]) -> None:
         """Add the grants that another node shows. Invalid ones are rejected, and counted."""
         for raw in list(grants)[:GRANTS_SHOWN_MAX]:
+            if self.book.has(holder.tag, raw):
+                continue
             try:
                 self.book.show(holder.tag, Grant.parse(raw), self.clock.now_ms())
             except FrameRejected as error:

@@ -1,29 +1,40 @@
-"""A nats-py client with fixes for its faults. Each override names the fault, so that it can be removed when nats-py is fixed."""
+"""A nats-py client with fixes for its faults. Each override names the fault, so that it can be removed when nats-py is fixed.
+
+nats-py connects, logs in, pings and reconnects. Messages take a shorter way: they are written to the socket at once, and read
+by `MessageReader`.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 from urllib.parse import ParseResult
 
+from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.forks import register_after_fork
+from meshfold.mesh.transport.reader import MessageReader
 from nats import errors
 from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
 
-__all__ = ("HardenedClient", "MalformedMessage", "NoTlsOffered")
+__all__ = ("HardenedClient", "NoTlsOffered")
 
-HEADER_BYTES_MIN = len(b"NATS/1.0\r\n\r\n")
-#: Bytes that are read from the socket at once.
+#: Bytes of commands that wait for nats-py.
 READ_BYTES = 32 * 1024
+#: Bytes that may wait for the socket. Above the first number publishers wait, above the second messages are dropped.
+UNSENT_BYTES = 8 * 1024 * 1024
+UNSENT_BYTES_MAX = 4 * UNSENT_BYTES
 #: Seconds before the next address of a host name is tried, without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S = 0.25
 
 
-class MalformedMessage(errors.Error):
-    """A malformed message was dropped."""
+class _Subscriber(NamedTuple):
+    subject: str
+    handler: MessageHandler
 
 
 class NoTlsOffered(errors.Error):
@@ -61,20 +72,95 @@ class HardenedClient(Client):
 
     tls_wanted = False
 
-    async def _process_headers(self, headers: Any) -> Any:
-        # A header block shorter than the version line, or not UTF-8, ended the read loop.
-        if headers and (len(headers) < HEADER_BYTES_MIN or not headers.startswith(b"NATS/1.0")):
-            raise ValueError("malformed header block")
-        return await super()._process_headers(headers)
+    def __init__(self, malformed: Callable[[str], None]) -> None:
+        super().__init__()
+        self._malformed = malformed
+        self._loop = asyncio.get_running_loop()
+        self._subscribers: dict[bytes, _Subscriber] = {}
+        #: the socket, from the login until it is aborted
+        self._wire: asyncio.Transport | None = None
+        #: whether something was written in this step of the event loop, so that further commands are collected
+        self._collecting = False
 
-    async def _process_msg(self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: Any) -> None:
-        # A subject or reply that is not UTF-8 ended the read loop.
-        try:
-            await super()._process_msg(sid, subject, reply, data, headers)
-        except asyncio.CancelledError:
-            raise
-        except Exception as error:  # noqa: BLE001 - only this message is lost
-            await self._error_cb(MalformedMessage(f"malformed message dropped: {type(error).__name__}"))
+    async def _process_connect_init(self) -> None:
+        await super()._process_connect_init()
+        streams: Any = self._transport
+        wire = streams._io_writer.transport
+        if wire.is_closing():
+            return
+        reader = MessageReader(wire.get_protocol(), self._deliver, self._malformed, self._abort)
+        wire.set_protocol(reader)
+        self._wire = wire
+        # Before anything else, so that whoever hears of this client again knows that it has subscribed.
+        wire.write(b"".join(_sub(sid, one.subject) for sid, one in self._subscribers.items()))
+        if not streams._io_reader._eof:
+            early = bytes(streams._io_reader._buffer)
+            streams._io_reader._buffer.clear()
+            reader.feed(early)
+
+    def _deliver(self, sid: bytes, message: Message) -> None:
+        subscriber = self._subscribers.get(sid)
+        if subscriber is not None:
+            subscriber.handler(message)
+
+    def listen(self, subject: str, handler: MessageHandler) -> bytes:
+        """Subscribe, also after each reconnect. Return the id of the subscription. The handler must not raise."""
+        self._sid += 1
+        sid = b"%d" % self._sid
+        self._subscribers[sid] = _Subscriber(subject, handler)
+        if self.is_connected:
+            self._write(_sub(sid, subject))
+        return sid
+
+    def stop_listening(self, sid: bytes, *, drain: bool = False) -> None:
+        """Unsubscribe. With `drain`, messages that are under way are delivered until it is called again without."""
+        if sid in self._subscribers and self.is_connected:
+            self._write(b"UNSUB %b\r\n" % sid)
+        if not drain:
+            self._subscribers.pop(sid, None)
+
+    def send(self, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None) -> bool:
+        """Publish a checked message. Return False if the client is closed, or its buffer is full."""
+        limit = UNSENT_BYTES_MAX if self._status == Client.CONNECTED else UNSENT_BYTES
+        if self._status == Client.CLOSED or self.unsent_bytes() > limit:
+            return False
+        if headers:
+            fields = "".join(f"{key}: {value}\r\n" for key, value in headers.items())
+            block = f"NATS/1.0\r\n{fields}\r\n".encode()
+            head = f"HPUB {subject} {reply} {len(block)} {len(block) + len(data)}\r\n".encode() + block
+        else:
+            head = f"PUB {subject} {reply} {len(data)}\r\n".encode()
+        self._write(b"".join((head, data, b"\r\n")))
+        return True
+
+    def _write(self, command: bytes) -> None:
+        """Write the first command of a step of the event loop at once, and the others together after the step."""
+        self._pending.append(command)
+        self._pending_data_size += len(command)
+        if not self._collecting:
+            self._write_pending()
+            self._collecting = True
+            self._loop.call_soon(self._write_pending)
+
+    def _write_pending(self) -> None:
+        self._collecting = False
+        if self._pending and self._wire is not None:
+            if not self._wire.is_closing():
+                self._wire.write(b"".join(self._pending))
+            self._pending, self._pending_data_size = [], 0
+
+    def unsent_bytes(self) -> int:
+        """Bytes that wait for the socket."""
+        wire = self._wire
+        buffered = 0 if wire is None or wire.is_closing() else wire.get_write_buffer_size()
+        return self._pending_data_size + buffered
+
+    async def drained(self) -> None:
+        """Return when the socket has accepted most of what waits, or the connection is lost."""
+        self._write_pending()
+        if self._wire is not None and self._transport is not None:
+            with contextlib.suppress(OSError):
+                await self._transport.drain()  # type: ignore[no-untyped-call]  # nats-py has no types there
 
     async def _process_pong(self) -> None:
         # A PONG for a flush that was cancelled or timed out ended the read loop.
@@ -91,10 +177,7 @@ class HardenedClient(Client):
             future = asyncio.get_running_loop().create_future()
         self._pongs.append(future)
         # `_send_command` would wait until the socket accepts the buffered bytes, and a silent server accepts none.
-        self._pending.append(b"PING\r\n")
-        self._pending_data_size += len(b"PING\r\n")
-        if self._flush_queue is not None and self._flush_queue.empty():
-            await self._flush_pending()
+        self._write(b"PING\r\n")
 
     async def _connect_to_server(self, s: Any) -> None:
         s.last_attempt = time.monotonic()
@@ -110,6 +193,7 @@ class HardenedClient(Client):
         await super()._attempt_reconnect()
 
     def _abort(self) -> None:
+        self._wire = None
         if isinstance(self._transport, _Socket):
             self._transport.abort()
 
@@ -143,3 +227,7 @@ class HardenedClient(Client):
     def server_version(self) -> str:
         """The version of the server."""
         return str(self._server_info.get("version", "0.0.0"))
+
+
+def _sub(sid: bytes, subject: str) -> bytes:
+    return b"SUB %b %b\r\n" % (subject.encode(), sid)

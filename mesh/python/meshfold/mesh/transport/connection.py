@@ -5,37 +5,47 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import re
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
-from meshfold.mesh.transport.client import HardenedClient, MalformedMessage, NoTlsOffered
+from meshfold.core.ports import Message, MessageHandler
+from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
 from nats import errors
 
-__all__ = ("Connection", "closed")
+__all__ = ("Connection", "Interest")
 
 CONNECT_S = 5.0
 RECONNECT_WAIT_S = 0.1
 PING_S = 5
 PINGS_OUT_MAX = 2
 DRAIN_S = 5.0
-PENDING_OUT_BYTES = 8 * 1024 * 1024
 #: Older servers, and those from the first to below the second of `SERVER_BAD`, have known security holes.
 SERVER_MIN = (2, 12, 12)
 SERVER_BAD = ((2, 13, 0), (2, 14, 3))
 ERRORS_KEPT_MAX = 8
+#: The status with which the server answers a request that has no subscriber.
+NO_RESPONDERS = "503"
 _SUBSCRIPTION = re.compile(r'subscription to "([^"]+)"')
 
 _log = logging.getLogger("meshfold.mesh.transport")
 
 
-def closed(what: str, error: Exception) -> MeshfoldError:
-    """Convert an error of nats-py, so that callers need not know the library."""
-    return TransportClosed(f"{what}: {error or type(error).__name__}", because=str(error))
+@dataclass(frozen=True, slots=True)
+class Interest:
+    """A subscription on one connection."""
+
+    client: HardenedClient
+    sid: bytes
+
+    def end(self, *, drain: bool = False) -> None:
+        """Unsubscribe. With `drain`, messages that are under way are delivered until it is called again without."""
+        self.client.stop_listening(self.sid, drain=drain)
 
 
 @dataclass(slots=True, eq=False)
@@ -72,13 +82,16 @@ class Connection:
         self._asked: dict[str, list[_Asked]] = {}
         self._errors: list[Exception] = []
         self._up = False
-        self.client = HardenedClient()
+        self.client = HardenedClient(lambda detail: emit("malformed", detail))
         self.client.tls_wanted = login.tls is not None
         self.expires_s: int | None = None
         #: whether the login can only ask for a new one
         self.narrow = False
-        #: requests without an answer
-        self.requests_out = 0
+        #: requests without an answer, by reply subject; the result None is a timeout
+        self.requests_out: dict[str, asyncio.Future[Message | None]] = {}
+        self._inbox = f"{inbox_prefix}.{os.urandom(8).hex()}"
+        self._requests = 0
+        self._loop = asyncio.get_running_loop()
 
     @property
     def connected(self) -> bool:
@@ -127,8 +140,7 @@ class Connection:
             reconnect_time_wait=RECONNECT_WAIT_S,  # type: ignore[arg-type]  # seconds, fractions allowed
             ping_interval=PING_S,
             max_outstanding_pings=PINGS_OUT_MAX,
-            pending_size=PENDING_OUT_BYTES,
-            drain_timeout=int(DRAIN_S),
+            pending_size=0,
             **self._login.options(),
         )
 
@@ -173,10 +185,6 @@ class Connection:
         if "permissions violation" in text.lower():
             self._note_denial(text)
             self._emit("permission", text)
-        elif isinstance(error, errors.SlowConsumerError):
-            self._emit("slow_consumer", text)
-        elif isinstance(error, MalformedMessage):
-            self._emit("malformed", text)
         else:
             _log.debug("transport: %s", text)
 
@@ -201,7 +209,7 @@ class Connection:
         for asked in self._asked.get(match[1], ()) if match is not None else ():
             asked.refused = True
 
-    async def subscribe(self, subject: str, deliver: Any, pending: tuple[int, int]) -> Any | None:
+    async def subscribe(self, subject: str, deliver: MessageHandler) -> Interest | None:
         """Subscribe. Return None if the server's permissions do not allow it. Concurrent calls share a round trip.
 
         :raises TransportClosed: if the connection is closed
@@ -210,23 +218,56 @@ class Connection:
         asked = _Asked()
         waiting = self._asked.setdefault(subject.lower(), [])
         waiting.append(asked)
+        interest = Interest(self.client, self.client.listen(subject, deliver))
         try:
-            inner = await self.client.subscribe(
-                subject, cb=deliver, pending_msgs_limit=pending[0], pending_bytes_limit=pending[1]
-            )
             # The error for a refused SUB arrives before the PONG of the barrier.
             await self.barrier()
-        except errors.Error as error:
-            raise closed(f"subscribe to {subject}", error) from None
+        except BaseException:
+            interest.end()
+            raise
         finally:
             waiting.remove(asked)
             if not waiting:
                 self._asked.pop(subject.lower(), None)
         if asked.refused:
-            with contextlib.suppress(errors.Error):
-                await inner.unsubscribe()
+            interest.end()
             return None
-        return inner
+        return interest
+
+    async def request(
+        self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout_s: float
+    ) -> Message:
+        """Send a checked request and return the first answer. Raises as `NatsTransport.request`."""
+        if not self._requests:
+            self.client.listen(f"{self._inbox}.*", self._on_answer)
+        self._requests += 1
+        reply, answer = f"{self._inbox}.{self._requests}", None
+        if self.client.send(subject, data, reply, headers):
+            answered = self.requests_out[reply] = self._loop.create_future()
+            timer = self._loop.call_later(timeout_s, self._settle, reply, None)
+            try:
+                answer = await answered
+            finally:
+                timer.cancel()
+                del self.requests_out[reply]
+        elif self.client.is_closed:
+            raise TransportClosed(f"request on {subject}: the connection is closed", because="closed")
+        if answer is None or (not answer.data and answer.headers.get("Status") == NO_RESPONDERS):
+            raise TransportTimeout(
+                f"no answer on {subject} within {timeout_s:g} s",
+                subject=subject,
+                timeout_s=timeout_s,
+                no_responders=answer is not None,
+            )
+        return answer
+
+    def _on_answer(self, message: Message) -> None:
+        self._settle(message.subject, message)
+
+    def _settle(self, reply: str, answer: Message | None) -> None:
+        answered = self.requests_out.get(reply)
+        if answered is not None and not answered.done():
+            answered.set_result(answer)
 
     async def barrier(self, timeout_s: float = CONNECT_S) -> None:
         """Return when the server has processed everything that was sent before.
@@ -247,8 +288,8 @@ class Connection:
         """Close the connection. With `drain`, published messages are sent and received ones are handled first."""
         self._up = False
         if drain and self.connected:
-            with contextlib.suppress(errors.Error, asyncio.TimeoutError, OSError):
-                await asyncio.wait_for(self.client.drain(), 2 * DRAIN_S)
+            with contextlib.suppress(TransportClosed, TransportTimeout):
+                await self.barrier(2 * DRAIN_S)
         await self.abandon()
 
     async def abandon(self) -> None:

@@ -21,16 +21,11 @@ from meshfold.core.errors import (
     TransportTimeout,
 )
 from meshfold.core.ports import Message, MessageHandler, Subscribed, TransportEvent
-from meshfold.mesh.transport.connection import DRAIN_S, Connection, closed
+from meshfold.mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
+from meshfold.mesh.transport.connection import DRAIN_S, Connection, Interest
 from meshfold.mesh.transport.login import Login, login_faults
-from meshfold.mesh.transport.subscription import (
-    PENDING_BYTES_MAX,
-    PENDING_MESSAGES_MAX,
-    NatsSubscription,
-    handed_over,
-)
+from meshfold.mesh.transport.subscription import NatsSubscription
 from meshfold.mesh.transport.validation import check_headers, check_subject
-from nats import errors
 
 __all__ = ("NatsTransport", "check_url", "check_urls")
 
@@ -107,6 +102,9 @@ class NatsTransport:
         #: cleared while messages must not be published
         self._gate = asyncio.Event()
         self._gate.set()
+        #: messages that were sent meanwhile, and their bytes
+        self._gated: list[tuple[str, bytes, str, Mapping[str, str] | None]] = []
+        self._gated_bytes = 0
         #: set when a new connection is needed
         self._wanted = asyncio.Event()
         self._jobs = BackgroundTasks()
@@ -286,12 +284,8 @@ class NatsTransport:
 
     async def _move(self, old: Connection | None, fresh: Connection) -> None:
         moving = [one for one in self._subscriptions if one.open]
-        inners: dict[NatsSubscription, Any] = {}
         try:
-            for one in moving:
-                inners[one] = await fresh.subscribe(
-                    one.subject, one.moving(), (PENDING_MESSAGES_MAX, PENDING_BYTES_MAX)
-                )
+            inners = await asyncio.gather(*(fresh.subscribe(one.subject, one.moving()) for one in moving))
         except MeshfoldError:
             for one in moving:
                 one.stayed()
@@ -299,20 +293,24 @@ class NatsTransport:
         self._gate.clear()
         try:
             if old is not None and old.connected:
+                for one in moving:
+                    one.drain()
                 # Messages on the old connection must reach the server before those on the new one.
                 with contextlib.suppress(TransportTimeout, TransportClosed):
                     await old.barrier(DRAIN_S)
-                await asyncio.gather(*(one.drain() for one in moving))
                 # After this barrier, messages that arrived on both connections are held, and later ones arrive on the new one only.
-                await fresh.barrier(DRAIN_S)
-                await asyncio.gather(*(handed_over(inners[one]) for one in moving))
+                with contextlib.suppress(TransportTimeout):
+                    await fresh.barrier(DRAIN_S)
             self._connection = fresh
-            for one in moving:
-                self._moved(one, inners[one])
+            for one, inner in zip(moving, inners, strict=True):
+                self._moved(one, inner)
         finally:
             self._gate.set()
+            gated, self._gated, self._gated_bytes = self._gated, [], 0
+            for message in gated:
+                self._send(self._connection or fresh, *message)
 
-    def _moved(self, one: NatsSubscription, inner: Any) -> None:
+    def _moved(self, one: NatsSubscription, inner: Interest | None) -> None:
         one.moved(inner)
         if inner is None and self.narrow:
             # The narrow login cannot subscribe to anything else. The subscription returns with the next login.
@@ -339,17 +337,55 @@ class NatsTransport:
     async def publish(
         self, subject: str, data: bytes, *, reply: str = "", headers: Mapping[str, str] | None = None
     ) -> None:
-        """Send a message. If there is no connection and the buffer is full, it is dropped, and counted as `dropped_out`.
+        """Send a message, and wait while the socket is far behind. Raises as `send`."""
+        if not self._gate.is_set():
+            await self._gate.wait()
+        self.send(subject, data, reply=reply, headers=headers)
+        if self.congested:
+            await self.drained()
+
+    @property
+    def congested(self) -> bool:
+        """Whether so many bytes wait for the socket that callers of `send` should wait for `drained`."""
+        unsent = self._connection.client.unsent_bytes() if self._connection is not None else 0
+        return unsent + self._gated_bytes > UNSENT_BYTES
+
+    async def drained(self) -> None:
+        """Return when the socket has accepted most of what was sent, or the connection is lost."""
+        await self._gate.wait()
+        if self._connection is not None:
+            await self._connection.client.drained()
+
+    def send(
+        self, subject: str, data: bytes, *, reply: str = "", headers: Mapping[str, str] | None = None
+    ) -> None:
+        """Send a message without waiting. If the buffer is full, it is dropped, and counted as `dropped_out`.
 
         :raises TooLarge: if it exceeds the server's limit; nothing was sent
         :raises WiringError: if the subject or a header is invalid; nothing was sent
         :raises TransportClosed: if the transport was closed
         """
-        connection = await self._current(f"publish on {subject}")
+        connection = self._checked(subject, data, reply, headers)
+        if self._gate.is_set():
+            self._send(connection, subject, data, reply, headers)
+        elif self._gated_bytes > UNSENT_BYTES_MAX:
+            self._counts["dropped_out"] += 1
+        else:
+            self._gated.append((subject, data, reply, headers))
+            self._gated_bytes += len(subject) + len(data)
+
+    def _checked(
+        self, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None
+    ) -> Connection:
+        """Return the current connection if the message may be sent on it."""
+        connection = self._connection
+        if self._closed or connection is None:
+            raise TransportClosed(f"publish on {subject}: the transport is closed", because="closed")
         check_subject(subject, wildcards=False)
-        fields = dict(headers) if headers else None
+        if reply:
+            check_subject(reply, wildcards=False)
         # The server closes the connection if payload and headers together exceed its limit.
-        size = len(data) + (check_headers(fields) if fields else 0)
+        size = len(data) + (check_headers(dict(headers)) if headers else 0)
         if size > connection.client.max_payload:
             raise TooLarge(
                 f"a message of {size} bytes on {subject}",
@@ -358,14 +394,17 @@ class NatsTransport:
                 limit_bytes=connection.client.max_payload,
                 item=subject,
             )
-        try:
-            await connection.client.publish(subject, data, reply, headers=fields)
-        except (errors.Error, OSError):
-            # There is no connection and the buffer is full, or the supervisor is opening the next connection.
+        return connection
+
+    def _send(
+        self, connection: Connection, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None
+    ) -> None:
+        if connection.client.send(subject, data, reply, headers):
+            self._counts["sent"] += 1
+            self._counts["bytes_sent"] += len(data)
+        else:
+            # The buffer is full, or the supervisor is opening the next connection.
             self._counts["dropped_out"] += 1
-            return
-        self._counts["sent"] += 1
-        self._counts["bytes_sent"] += len(data)
 
     async def subscribe(self, subject: str, handler: MessageHandler) -> Subscribed:
         """Deliver the messages of a subject or pattern. The server has confirmed the subscription on return.
@@ -394,7 +433,7 @@ class NatsTransport:
         made = NatsSubscription(
             subject, handler, self._emit, self._counts, forget=self._subscriptions.discard
         )
-        made.inner = await connection.subscribe(subject, made.live, (PENDING_MESSAGES_MAX, PENDING_BYTES_MAX))
+        made.inner = await connection.subscribe(subject, made.live)
         if made.inner is None:
             raise GrantDenied(
                 f"the broker does not let {self._name} subscribe to {subject}",
@@ -406,26 +445,17 @@ class NatsTransport:
         self._subscriptions.add(made)
         return made
 
-    async def request(self, subject: str, data: bytes, *, timeout_s: float) -> Message:
+    async def request(
+        self, subject: str, data: bytes, *, timeout_s: float, headers: Mapping[str, str] | None = None
+    ) -> Message:
         """Send a request and return the first answer.
 
-        :raises TransportTimeout: if there is no answer, or nobody subscribes to the subject
-        :raises TransportClosed: if the transport was closed
+        :raises TransportTimeout: if there is no answer. Its field `no_responders` is true if nobody subscribes to the subject
+        :raises TooLarge, WiringError, TransportClosed: as `send`
         """
-        connection = await self._current(f"request on {subject}")
-        check_subject(subject, wildcards=False)
-        connection.requests_out += 1
-        try:
-            message = await connection.client.request(subject, data, timeout=timeout_s)
-        except (TimeoutError, errors.TimeoutError, errors.NoRespondersError, errors.OutboundBufferLimitError):
-            raise TransportTimeout(
-                f"no answer on {subject} within {timeout_s:g} s", subject=subject, timeout_s=timeout_s
-            ) from None
-        except (errors.Error, OSError) as error:
-            raise closed(f"request on {subject}", error) from None
-        finally:
-            connection.requests_out -= 1
-        return Message(message.subject, message.data, message.reply, message.headers or {})
+        if not self._gate.is_set():
+            await self._gate.wait()
+        return await self._checked(subject, data, "", headers).request(subject, data, headers, timeout_s)
 
     async def barrier(self, timeout_s: float = 5.0) -> None:
         """Return when the server has processed everything that was published before.

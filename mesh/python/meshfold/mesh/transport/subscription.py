@@ -2,37 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
 from meshfold.core.ports import Message, MessageHandler
-from nats import errors
+from meshfold.mesh.transport.connection import Interest
 
-__all__ = ("NatsSubscription", "handed_over")
+__all__ = ("NatsSubscription",)
 
+#: Messages that are held while a subscription moves.
 PENDING_MESSAGES_MAX = 65_536
-PENDING_BYTES_MAX = 64 * 1024 * 1024
 
 _log = logging.getLogger("meshfold.mesh.transport")
-
-
-async def handed_over(inner: Any) -> None:
-    """Return when nats-py has called back for every message that arrived on one of its subscriptions."""
-    if inner is not None:
-        await inner._pending_queue.join()
-
-
-class _Marker:
-    """An item in the queue of a subscription that calls back when the messages before it were handled."""
-
-    data = b""
-
-    def __init__(self, call: Callable[[], None]) -> None:
-        self.call = call
 
 
 class NatsSubscription:
@@ -56,11 +39,11 @@ class NatsSubscription:
         self._emit = emit
         self._counts = counts
         self._forget = forget
-        self._held: list[Message | _Marker] | None = None
+        self._held: list[Message | Callable[[], None]] | None = None
         self._seen: Counter[tuple[str, bytes, str]] = Counter()
         #: classes of errors whose traceback was logged. Each is logged once, so that a peer cannot fill the log.
         self._logged: set[type[Exception]] = set()
-        self.inner: Any = None
+        self.inner: Interest | None = None
         self.open = True
 
     @property
@@ -74,64 +57,53 @@ class NatsSubscription:
             self.open = False
             self._forget(self)
             if self.inner is not None:
-                with contextlib.suppress(errors.Error):
-                    await self.inner.unsubscribe()
+                self.inner.end()
 
     def behind(self, call: Callable[[], None]) -> None:
-        """Call `call` after the messages that have arrived by now; never if the queue is full.
-
-        nats-py handles each subscription in its own task. So a message of another subscription may be handled before earlier
-        messages of this one.
-        """
-        queue = self.inner._pending_queue if self.inner is not None else None
+        """Call `call` after the messages that have arrived by now: at once, unless the subscription moves."""
         if self._held is not None:
-            self._held.append(_Marker(call))
-        elif not self.open or queue is None or queue.empty():
-            call()
+            self._held.append(call)
         else:
-            with contextlib.suppress(asyncio.QueueFull):
-                queue.put_nowait(_Marker(call))
+            call()
 
-    async def live(self, message: Any) -> None:
+    def live(self, message: Message) -> None:
         """Handle a message of the current connection."""
-        if isinstance(message, _Marker):
-            self._call(message)
-            return
-        taken = Message(message.subject, message.data, message.reply, message.headers or {})
         if self._held is not None:
-            self._seen[taken.subject, taken.data, taken.reply] += 1
-        self._deliver(taken)
+            self._seen[message.subject, message.data, message.reply] += 1
+        self._deliver(message)
 
-    def moving(self) -> Callable[[Any], Awaitable[None]]:
+    def moving(self) -> MessageHandler:
         """Begin to move. Return the callback for the next connection, which holds messages until `moved`."""
-        mine: list[Message | _Marker] = []
+        mine: list[Message | Callable[[], None]] = []
         self._held = mine
         self._seen.clear()
 
-        async def hold(message: Any) -> None:
+        def hold(message: Message) -> None:
             # After the move this connection is the current one, even while the next move holds the messages of another one.
             if self._held is not mine:
-                await self.live(message)
+                self.live(message)
             elif len(mine) < PENDING_MESSAGES_MAX:
-                mine.append(Message(message.subject, message.data, message.reply, message.headers or {}))
+                mine.append(message)
             else:
                 self._counts["dropped_slow"] += 1
                 self._emit("slow_consumer", self._subject)
 
         return hold
 
-    async def drain(self) -> None:
-        """Handle the last messages of the current connection. It delivers nothing after that."""
+    def drain(self) -> None:
+        """Have the server send nothing more on the current connection."""
         if self.inner is not None:
-            with contextlib.suppress(errors.Error, OSError):
-                await self.inner.drain()
+            self.inner.end(drain=True)
 
-    def moved(self, inner: Any) -> None:
+    def moved(self, inner: Interest | None) -> None:
         """Use the next connection, and deliver the held messages that the last one did not."""
         held, self._held = self._held or [], None
+        for ended in (self.inner, None if self.open else inner):
+            if ended is not None:
+                ended.end()
         self.inner = inner
         for message in held:
-            if isinstance(message, _Marker):
+            if not isinstance(message, Message):
                 self._call(message)
                 continue
             slot = (message.subject, message.data, message.reply)
@@ -151,15 +123,15 @@ class NatsSubscription:
             return
         self._counts["received"] += 1
         self._counts["bytes_received"] += len(message.data)
-        self._guarded(lambda: self._handler(message))
+        self._guarded(self._handler, message)
 
-    def _call(self, mark: _Marker) -> None:
+    def _call(self, call: Callable[[], None]) -> None:
         if self.open:
-            self._guarded(mark.call)
+            self._guarded(call)
 
-    def _guarded(self, work: Callable[[], None]) -> None:
+    def _guarded(self, work: Callable[..., None], *arguments: Message) -> None:
         try:
-            work()
+            work(*arguments)
         except Exception as error:  # noqa: BLE001 - one message must not end the subscription
             if type(error) not in self._logged:
                 self._logged.add(type(error))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from meshfold.core.errors import WiringError
 
 __all__ = ("check_headers", "check_subject")
@@ -10,6 +12,8 @@ SUBJECT_BYTES_MAX = 1024
 #: The server closes the connection if a header block is larger. Ours are tiny.
 HEADERS_BYTES_MAX = 16 * 1024
 HEADER_FIXED_BYTES = len(b"NATS/1.0\r\n\r\n")
+#: Most subjects are like this, and need no further check.
+_PLAIN = re.compile(r"[\w$-]++(?:\.[\w$-]++)*+", re.ASCII)
 
 
 def check_subject(subject: str, *, wildcards: bool) -> str:
@@ -18,6 +22,8 @@ def check_subject(subject: str, *, wildcards: bool) -> str:
     :raises WiringError: if it is empty or too long, has an empty token, white space, control characters, or wildcards that are not
         allowed
     """
+    if len(subject) <= SUBJECT_BYTES_MAX and _PLAIN.fullmatch(subject):
+        return subject
     tokens = subject.split(".")
     bad = (
         not all(tokens)
