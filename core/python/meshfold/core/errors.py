@@ -27,6 +27,7 @@ __all__ = (
     "MeshfoldError",
     "NoQuorum",
     "NotLeader",
+    "PackRefused",
     "PayloadDamaged",
     "PayloadGone",
     "QueueFull",
@@ -34,6 +35,8 @@ __all__ = (
     "SecurityError",
     "StoreDamaged",
     "StoreUnavailable",
+    "StreamClosed",
+    "StreamFailed",
     "TaintExceeded",
     "TooLarge",
     "TransportClosed",
@@ -157,6 +160,18 @@ class PayloadDamaged(CoreError):
     code = "core.payload_damaged"
 
 
+class StreamClosed(CoreError):
+    """A byte stream takes no more data: all its readers have left, or it has ended. Fields: `route`."""
+
+    code = "core.stream_closed"
+
+
+class StreamFailed(CoreError):
+    """A byte stream is incomplete. Fields: `route`, `because` (`writer`, `gap`, `timeout`, `overflow`, `stopped`)."""
+
+    code = "core.stream_failed"
+
+
 class StoreDamaged(CoreError):
     """A file of a durable store is damaged in a part that was already acknowledged. Fields: `path`, `offset`."""
 
@@ -227,6 +242,15 @@ class FrameRejected(SecurityError):
         self.fields = {"reason": reason, "detail": detail, **fields}
         self.reason = reason
         self.detail = detail
+
+
+class PackRefused(SecurityError):
+    """A pack cannot be loaded or used.
+
+    Fields: `reason` (`missing`, `format`, `size`, `path`, `abi`, `digest`, `signature`, `key`, `version`, `code`).
+    """
+
+    code = "security.pack_refused"
 
 
 class ClockSkew(SecurityError):

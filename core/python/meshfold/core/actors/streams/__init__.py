@@ -1,0 +1,3 @@
+"""Byte streams: values that are too large or too slow for one event."""
+
+__all__ = ()
