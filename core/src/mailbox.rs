@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::counters::Ledger;
 use crate::event::Event;
@@ -20,6 +20,7 @@ use crate::taint;
 
 mod group;
 mod lanes;
+mod saved;
 
 use group::{Group, Lease, Past};
 pub use group::{GroupCounters, Settled};
@@ -46,7 +47,7 @@ pub enum Mode {
 }
 
 /// The order in which entries are delivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ordering {
     /// In order of arrival.
@@ -149,7 +150,9 @@ pub struct Delivery {
 pub struct Poisoned {
     /// The event.
     pub event: Arc<Event>,
-    /// The group whose attempts are used up, and why the last one failed.
+    /// The group whose attempts are used up.
+    pub group: String,
+    /// The group, its number of attempts, and why the last one failed.
     pub reason: String,
 }
 
@@ -176,7 +179,7 @@ pub struct Mailbox {
     /// Leases as (deadline, ticket).
     ends: BTreeSet<(i64, u64)>,
     /// Entries for the poison route, until the engine takes them.
-    pub(crate) poisoned: VecDeque<Poisoned>,
+    pub poisoned: VecDeque<Poisoned>,
     /// Number of events on disk. The caller reads them back.
     pub(crate) spilled: u64,
     /// How many of these are from an earlier run. They were not yet counted as offered.
@@ -282,13 +285,17 @@ impl Mailbox {
         true
     }
 
+    fn expiry(&self, event: &Event) -> i64 {
+        match self.policy.ttl_ns {
+            0 => i64::MAX,
+            ttl => event.ingest.saturating_add(ttl),
+        }
+    }
+
     fn store(&mut self, event: Arc<Event>, bytes: usize) {
         self.arrived += 1;
         self.changes += 1;
-        let expires = match self.policy.ttl_ns {
-            0 => i64::MAX,
-            ttl => event.ingest.saturating_add(ttl),
-        };
+        let expires = self.expiry(&event);
         self.bytes += bytes;
         let owed = self.groups.len();
         for group in self.groups.values_mut() {
@@ -401,7 +408,7 @@ impl Mailbox {
     }
 
     /// Remove a consumer. Its leases end as if they had expired. An empty group is removed, and no longer needs to
-    /// acknowledge entries. Entries of the last group wait for the next one.
+    /// acknowledge entries. Entries of the last group wait for the next one. A permanent group stays.
     pub fn leave(&mut self, group: &str, member: &str, now: i64) {
         let Some(known) = self.groups.get_mut(group) else {
             return;
@@ -417,7 +424,11 @@ impl Mailbox {
         for ticket in mine {
             self.give_back(group, ticket, now, "the consumer left", End::RanOut);
         }
-        if self.groups.get(group).is_some_and(|g| g.members.is_empty()) {
+        if self
+            .groups
+            .get(group)
+            .is_some_and(|g| g.members.is_empty() && !g.permanent)
+        {
             let Some(gone) = self.groups.remove(group) else {
                 return;
             };
@@ -468,6 +479,16 @@ impl Mailbox {
         known.counters.redeliveries += u64::from(attempt > 1);
         self.leased.insert(self.tickets, group.into());
         self.ends.insert((deadline, self.tickets));
+        Some(Delivery {
+            event: self.marked(&entry.event, attempt),
+            ticket: self.tickets,
+            attempt,
+            deadline,
+        })
+    }
+
+    /// Return an event with the taints of a delivery.
+    fn marked(&self, event: &Arc<Event>, attempt: u32) -> Arc<Event> {
         let mut marks = 0;
         if attempt > 1 {
             marks |= DELIVERY_DUPLICATED;
@@ -475,19 +496,12 @@ impl Mailbox {
         if self.policy.ordering == Ordering::Unordered {
             marks |= ORDER_POSSIBLY_OUT_OF_ORDER;
         }
-        let event = if marks == 0 {
-            entry.event.clone()
-        } else {
-            let mut copy = (*entry.event).clone();
-            copy.taints = taint::join(copy.taints, marks);
-            Arc::new(copy)
-        };
-        Some(Delivery {
-            event,
-            ticket: self.tickets,
-            attempt,
-            deadline,
-        })
+        if marks == 0 {
+            return event.clone();
+        }
+        let mut copy = (**event).clone();
+        copy.taints = taint::join(copy.taints, marks);
+        Arc::new(copy)
     }
 
     /// Acknowledge a delivery. Idempotent. If the lease has expired, this returns the ticket of the consumer that has
@@ -567,6 +581,7 @@ impl Mailbox {
             group.lanes.finish(&entry.event, lease.arrival);
             self.poisoned.push_back(Poisoned {
                 event: entry.event.clone(),
+                group: name.into(),
                 reason: format!("{name}, attempt {}: {why}", lease.attempt),
             });
             self.settle(lease.arrival);

@@ -13,11 +13,13 @@ mod edges;
 mod envelope;
 mod errors;
 mod event;
+mod event_lists;
 mod failures;
 mod fork;
 mod graph;
 mod held;
 mod incoming;
+mod job_table;
 mod mailbox;
 mod many;
 mod nodes;
@@ -59,6 +61,11 @@ mod _native {
     #[pymodule_export]
     use crate::event::Event;
     #[pymodule_export]
+    use crate::event_lists::{
+        batch_events, guard_batch, pack_events, partition_events, push_events, unpack_events,
+        with_payload,
+    };
+    #[pymodule_export]
     use crate::failures::{failure_rows, note_failure, on_failure};
     #[pymodule_export]
     use crate::fork::{end_in_child, forked};
@@ -68,6 +75,8 @@ mod _native {
     use crate::incoming::{
         Incoming, expect_seq, producers, push_batch, push_waiting, unpack_batch,
     };
+    #[pymodule_export]
+    use crate::job_table::JobTable;
     #[pymodule_export]
     use crate::mailbox::{MailboxBase, attach_mailbox, credit_rows, mailbox_of};
     #[pymodule_export]

@@ -147,6 +147,38 @@ impl Engine {
         Ok(incoming)
     }
 
+    /// Accept events whose numbers the caller tracks. They need no credit, like the results of operators. Returns how
+    /// many were refused because of their taints.
+    pub fn push_untracked(
+        &mut self,
+        route: usize,
+        events: &[Event],
+        ingest: i64,
+    ) -> Result<usize, Refused> {
+        if self.closed {
+            return Err(Refused::Closed);
+        }
+        if self.room() < events.len() {
+            return Err(Refused::Full);
+        }
+        let mut refused = 0;
+        for event in events {
+            if self.above(route, event.taints) != 0 {
+                refused += 1;
+                continue;
+            }
+            let r = &mut self.routes[route];
+            let event = Event {
+                seq_link: r.next_link,
+                ingest,
+                ..event.clone()
+            };
+            r.next_link += 1;
+            self.input.push_back((route, Arc::new(event)));
+        }
+        Ok(refused)
+    }
+
     fn check_bound(&self, route: usize, incoming: &Incoming) -> Result<(), Refused> {
         let above = incoming.waiting.iter().fold(0, |above, event| {
             above | self.above(route, event.taints | incoming.taints)

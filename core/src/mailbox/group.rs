@@ -2,6 +2,8 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use serde::{Deserialize, Serialize};
+
 use super::lanes::Lanes;
 use super::{Mode, Policy};
 
@@ -9,7 +11,7 @@ use super::{Mode, Policy};
 const RECENT_MAX: usize = 4096;
 
 /// The counters of a group.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupCounters {
     /// Deliveries to members.
     pub deliveries: u64,
@@ -34,7 +36,7 @@ pub enum Settled {
     Unknown,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Lease {
     pub(super) arrival: u64,
     pub(super) member: String,
@@ -52,18 +54,24 @@ pub(super) enum Past {
     RanOut(u64),
 }
 
+#[derive(Serialize, Deserialize)]
 pub(super) struct Group {
+    /// Whether the group stays while it has no members.
+    pub(super) permanent: bool,
     pub(super) members: Vec<String>,
     pub(super) lanes: Lanes,
     pub(super) leases: HashMap<u64, Lease>,
     pub(super) counters: GroupCounters,
+    #[serde(skip)]
     pub(super) recent: HashMap<u64, Past>,
+    #[serde(skip)]
     order: VecDeque<u64>,
 }
 
 impl Group {
     pub(super) fn new(policy: &Policy) -> Self {
         Self {
+            permanent: false,
             members: Vec::new(),
             lanes: Lanes::new(
                 policy.ordering,

@@ -5,13 +5,15 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+use serde::{Deserialize, Serialize};
+
 use super::Ordering;
 use crate::event::Event;
 
 /// Identifies a lane: a class (inverted, so that the highest comes first), and a key or producer.
 type LaneKey = (u8, Vec<u8>);
 
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 struct Lane {
     waiting: VecDeque<u64>,
     in_flight: usize,
@@ -23,6 +25,7 @@ struct Lane {
     owner: Option<String>,
 }
 
+#[derive(Serialize, Deserialize)]
 pub(super) struct Lanes {
     ordering: Ordering,
     affine: bool,

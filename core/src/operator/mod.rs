@@ -48,6 +48,7 @@ mod window;
 pub use chunk::{Batch, Chunk, Column, Ran};
 pub use fold::{Aggregate, Fold};
 pub use item::{Item, Lineage, Record};
+pub use partition::partition_of;
 pub use probe::Probe;
 pub use trail::Trail;
 

@@ -50,8 +50,10 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(Partition { by, state }))
 }
 
+/// Return the partition of a key.
+///
 /// The hash is the same in all processes and versions, so a key never changes its partition.
-fn place(key: &str, partitions: usize) -> usize {
+pub fn partition_of(key: &str, partitions: usize) -> usize {
     let spread = key
         .bytes()
         .fold(0u64, |lane, byte| mix(lane ^ u64::from(byte)));
@@ -70,7 +72,7 @@ impl Operator for Partition {
         let Some(key) = item.key.clone() else {
             return out.fail("the item has no partition key");
         };
-        let at = place(&key, self.state.sizes.len());
+        let at = partition_of(&key, self.state.sizes.len());
         self.state.sizes[at] += 1;
         let hot = &mut self.state.hot;
         if hot.len() >= HOT_KEYS && !hot.contains_key(&key) {

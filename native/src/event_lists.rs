@@ -1,0 +1,171 @@
+//! Lists of events that keep their ids but need not be consecutive: the share of a partition, or the jobs of a worker.
+//!
+//! A packed list is, for each event, `length u32 | the body of a log record`.
+
+#![allow(
+    clippy::needless_pass_by_value,
+    reason = "extracted from Python objects"
+)]
+
+use std::sync::Arc;
+
+use meshfold_core::batch;
+use meshfold_core::engine::RUN_MAX;
+use meshfold_core::event::{Event as Inner, Tag};
+use meshfold_core::expr::Expr;
+use meshfold_core::operator::{Item, partition_of};
+use meshfold_core::value::{Codec, Value};
+use meshfold_stores::record;
+use pyo3::prelude::*;
+
+use crate::convert::taint_bits;
+use crate::errors::error;
+use crate::event::Event;
+use crate::graph::GraphBase;
+use crate::route::RouteBase;
+use crate::turn::Full;
+
+/// Maximum number of guards of an event in a batch.
+const GUARDS_MAX: usize = 64;
+
+fn invalid(py: Python<'_>) -> PyErr {
+    let what = "the bytes are not valid events of this route";
+    error(py, "DecodeError", what, "", ("reason", "batch"))
+}
+
+fn append(out: &mut Vec<u8>, event: &Inner) {
+    let body = record::body(&Arc::new(event.clone()));
+    out.extend_from_slice(&(body.len() as u32).to_be_bytes());
+    out.extend_from_slice(&body);
+}
+
+/// Pack events.
+#[pyfunction]
+pub(crate) fn pack_events(events: Vec<PyRef<'_, Event>>) -> Vec<u8> {
+    let mut out = Vec::new();
+    for event in &events {
+        append(&mut out, &event.inner);
+    }
+    out
+}
+
+/// Unpack events of a route.
+#[pyfunction]
+pub(crate) fn unpack_events(r: &Bound<'_, RouteBase>, mut data: &[u8]) -> PyResult<Vec<Event>> {
+    let mut events = Vec::new();
+    while !data.is_empty() {
+        let next = data.split_first_chunk().and_then(|(length, rest)| {
+            let (body, rest) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+            let event = record::decode(body).filter(|event| event.route == r.get().tag)?;
+            Some((event, rest))
+        });
+        let (event, rest) = next.ok_or_else(|| invalid(r.py()))?;
+        events.push(Event::new(Arc::new(event), r.clone().unbind()));
+        data = rest;
+    }
+    Ok(events)
+}
+
+/// Decode a batch, and add taints to its events.
+#[pyfunction]
+pub(crate) fn batch_events(
+    r: &Bound<'_, RouteBase>,
+    meta: &[u8],
+    payload: Option<&[u8]>,
+    producer: Tag,
+    incarnation: Tag,
+    taints: &Bound<'_, PyAny>,
+) -> PyResult<Vec<Event>> {
+    let bits = taint_bits(r.py(), taints)?;
+    let events = batch::decode(meta, payload, r.get().tag, producer, incarnation);
+    let events = events.map_err(|_| invalid(r.py()))?.into_iter();
+    let wrap = |mut event: Inner| {
+        event.taints = meshfold_core::taint::join(event.taints, bits);
+        Event::new(Arc::new(event), r.clone().unbind())
+    };
+    Ok(events.map(wrap).collect())
+}
+
+/// Deliver events of other producers on their route. Return how many were refused because of their taints.
+#[pyfunction]
+pub(crate) fn push_events(
+    graph: &GraphBase,
+    r: &Bound<'_, RouteBase>,
+    events: Vec<PyRef<'_, Event>>,
+) -> PyResult<usize> {
+    let py = r.py();
+    let (now, index) = (graph.clock.now(py)?, graph.index(py, r)?);
+    let events: Vec<_> = events.iter().map(|event| event.inner.clone()).collect();
+    let mut refused = 0;
+    for slice in events.chunks(RUN_MAX) {
+        graph.submit(py, &r.get().text, Full::Wait, |engine| {
+            engine.read_clocks(now);
+            refused += engine.push_untracked(index, slice, now.steady)?;
+            Ok(())
+        })?;
+    }
+    Ok(refused)
+}
+
+/// Split events by the hash of their keys. Return (count, packed events) of each partition. Events without a key are
+/// left out.
+///
+/// The keys are `keys`, else the values of the expression `by` for values of the schema kind `kind`, else the events' own.
+#[pyfunction]
+pub(crate) fn partition_events(
+    py: Python<'_>,
+    events: Vec<PyRef<'_, Event>>,
+    partitions: std::num::NonZeroUsize,
+    kind: &str,
+    by: Option<&str>,
+    keys: Option<Vec<Option<String>>>,
+) -> PyResult<Vec<(usize, Vec<u8>)>> {
+    let compile = |text| Expr::compile(&serde_json::from_str(text).unwrap_or_default());
+    let by = by.map(compile).transpose();
+    let by = by.map_err(|why| error(py, "WiringError", &why.0, "", ("item", "by")))?;
+    let codec = Codec::named(kind);
+    let mut parts = vec![(0, Vec::new()); partitions.get()];
+    for (at, event) in events.iter().map(|event| &event.inner).enumerate() {
+        let key = match (&keys, &by) {
+            (Some(keys), _) => keys.get(at).and_then(Option::as_deref).map(Arc::from),
+            (None, Some(by)) => {
+                let item = Item::enter(event, Value::decode(codec, event.payload.as_ref(), 0), 0);
+                by.eval(&item).ok().and_then(|value| value.key())
+            }
+            (None, None) => event.key.clone(),
+        };
+        if let Some(key) = key {
+            let (count, packed) = &mut parts[partition_of(&key, partitions.get())];
+            *count += 1;
+            append(packed, event);
+        }
+    }
+    Ok(parts)
+}
+
+/// Return an event with another payload, as an event of `r`. `derive_all` publishes it as a result of the first.
+#[pyfunction]
+pub(crate) fn with_payload(event: &Event, r: Py<RouteBase>, payload: &[u8]) -> Event {
+    let inner = Inner {
+        payload: Some(payload.into()),
+        ..event.inner.clone()
+    };
+    Event::new(Arc::new(inner), r)
+}
+
+/// Add a guard to each event in the metadata section of a batch, unless the event has 64 already.
+#[pyfunction]
+pub(crate) fn guard_batch(py: Python<'_>, meta: &[u8], guard: &str) -> PyResult<Vec<u8>> {
+    let none = Tag::default();
+    let events = batch::decode(meta, None, none, none, none).map_err(|_| invalid(py))?;
+    let guard: Arc<str> = guard.into();
+    let guarded = |mut event: Inner| {
+        if event.guards.len() < GUARDS_MAX {
+            let extra = Arc::make_mut(event.extra.get_or_insert_default());
+            extra.guards.push(guard.clone());
+        }
+        Arc::new(event)
+    };
+    let events: Vec<_> = events.into_iter().map(guarded).collect();
+    Ok(batch::encode_meta(&events))
+}
