@@ -28,7 +28,7 @@ from meshfold.core.model.ids import parse_event_id
 from meshfold.core.model.lineage import Lineage, ParentRange
 from meshfold.core.operators import elements
 from meshfold.core.operators.pipeline import Pipeline
-from meshfold.core.payloads.payloads import Payloads
+from meshfold.core.payloads.payloads import Payloads, PayloadState
 from meshfold.core.shapes.join_plan import Joins
 from meshfold.core.shapes.shapes import Shapes
 from meshfold.core.writes.writes import Writes, WriteState
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from meshfold.core.model.route import Route
     from meshfold.core.operators.expressions import Expr
     from meshfold.core.operators.operator import Operator
-    from meshfold.core.payloads.lazy import PayloadPlane
     from meshfold.core.ports import Clock
     from meshfold.core.query import Answer, Command, QueryService, RouteAudit
     from meshfold.core.schema import Schema
@@ -84,7 +83,7 @@ class Graph(Kernel):
     _settings: FlowSettings
     _writes: WriteState
     _links: dict[str, Link]
-    _planes: dict[Route[Any], PayloadPlane]
+    _payloads: PayloadState
     _joins: Joins
 
     def __new__(
@@ -102,7 +101,7 @@ class Graph(Kernel):
         # The graph holds the state of its features. The feature objects are made on access: they refer to the graph, and
         # storing them would make a reference cycle.
         self._settings, self._writes, self._joins = FlowSettings(), WriteState(), Joins()
-        self._links, self._planes = {}, {}
+        self._links, self._payloads = {}, PayloadState()
         held: weakref.ref[Graph] = weakref.ref(self)
         self._access = Access(partial(_read, held, now_ns), partial(_read, held, wall_ns))
         return self
@@ -127,7 +126,7 @@ class Graph(Kernel):
     @property
     def payloads(self) -> Payloads:
         """Lazy payloads: fetched when a reader opens them."""
-        return Payloads(self, self._planes)
+        return Payloads(self, self._payloads)
 
     @property
     def access(self) -> Access:

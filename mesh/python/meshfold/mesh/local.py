@@ -12,8 +12,10 @@ from typing import Self
 from meshfold.mesh.broker import EmbeddedServer
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment import AuthorityFolder, RootLock, local_voters
+from meshfold.mesh.enrolment.local_enrolment import grant_locally
 from meshfold.mesh.folders import FolderLock, state_folder
 from meshfold.mesh.node import Node
+from meshfold.security import Capability, Grant
 
 __all__ = ("LocalMesh",)
 
@@ -106,6 +108,11 @@ class LocalMesh:
         """Return a node of this mesh that is not yet connected."""
         assert self.context is not None
         return Node.open(name, context=self.context.path)
+
+    def grant(self, name: str, *capabilities: Capability) -> Grant:
+        """Issue a further grant to a node that is not open yet. For a running node, use `meshfold grant issue`."""
+        assert self.context is not None
+        return grant_locally(self.context, name, capabilities, time.time_ns() // 1_000_000)
 
     def stop(self) -> None:
         """Stop the server and remove the context. Idempotent."""

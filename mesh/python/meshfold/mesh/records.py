@@ -18,6 +18,7 @@ __all__ = (
     "Heartbeat",
     "Query",
     "Write",
+    "convert",
     "decode",
     "encode",
     "possession_request",
@@ -165,6 +166,17 @@ def decode(data: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, RecursionError) as error:
+        raise FrameRejected("decode", str(error)) from None
+
+
+def convert(document: dict[str, Any], kind: type[T]) -> T:
+    """Read the arguments of a query, or the document of an answer, as a message of one kind.
+
+    :raises FrameRejected: with reason `decode` if it has another form
+    """
+    try:
+        return msgspec.convert(document, kind)
+    except msgspec.ValidationError as error:
         raise FrameRejected("decode", str(error)) from None
 
 

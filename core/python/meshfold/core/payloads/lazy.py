@@ -12,13 +12,19 @@ import hashlib
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack
 
-from meshfold._native import publish_reference
+from meshfold._native import publish_reference, wall_ns
 from meshfold.core.errors import PayloadDamaged, PayloadGone, TooLarge, WiringError, WouldBlock
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
+from meshfold.core.payloads.cache import SharedFetch
+from meshfold.core.payloads.chunk_cache import ChunkCache
+from meshfold.core.payloads.chunks import INDEX, ChunkIndex, Fetch
+from meshfold.core.payloads.reference import Reference
+from meshfold.core.payloads.sources import chunk_of
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
@@ -56,10 +62,11 @@ class PayloadPolicy:
 
     :param retention: `inline` keeps fetched payloads in memory. `separate_store` keeps them in `store`. `external_store`
         reads the source each time. `non_replayable` allows each payload to be opened once
-    :param max_bytes: bytes of payloads in memory. The oldest are evicted first
+    :param max_bytes: bytes of whole payloads in memory, and as many of chunks. The oldest are evicted first
     :param opens: the number of parallel fetches
-    :param open_bytes: bytes that may be fetched at the same time. A larger payload is refused
+    :param open_bytes: bytes that may be fetched at the same time. A larger payload can be read only by range
     :param store: the keyspace for `separate_store`
+    :param timeout: seconds that a fetch from another node may make no progress
     :raises WiringError: for an unknown retention, a limit out of range, or a store that is missing or not used
     """
 
@@ -68,6 +75,7 @@ class PayloadPolicy:
     opens: int = 4
     open_bytes: int = 256 * 1024 * 1024
     store: Keyspace | None = None
+    timeout: float = 30.0
 
     def __post_init__(self) -> None:
         if self.retention not in _RETENTIONS:
@@ -82,17 +90,17 @@ class PayloadPolicy:
                 fix="pass both or neither",
                 item="store",
             )
-        if self.opens < 1 or self.open_bytes < 1 or self.max_bytes < 0:
+        if self.opens < 1 or self.open_bytes < 1 or self.max_bytes < 0 or not self.timeout > 0:
             raise WiringError(
                 "a limit of the payload policy is too small",
-                fix="use at least 1 for opens and open_bytes, and at least 0 for max_bytes",
+                fix="use at least 1 for opens and open_bytes, at least 0 for max_bytes, and a timeout above 0",
                 item="opens",
             )
 
 
 @dataclass(frozen=True, slots=True)
 class PayloadDemand:
-    """The counters of a route's lazy payloads.
+    """The counters of a route's lazy payloads. For a payload that is read in chunks, each chunk counts.
 
     :param opens: calls of `open`
     :param fetches: reads of a source
@@ -145,14 +153,7 @@ class _Entry:
     source: LazyPayloadSource
     digest: bytes | None
     used: bool = False
-    fetching: _Fetch | None = None
-
-
-@dataclass(slots=True)
-class _Fetch:
-    done: threading.Event = field(default_factory=threading.Event)
-    data: bytes | None = None
-    error: BaseException | None = None
+    fetching: SharedFetch | None = None
 
 
 class PayloadPlane:
@@ -162,7 +163,8 @@ class PayloadPlane:
         self.route = r
         self.policy = policy
         self._changed = threading.Condition()
-        self._entries: OrderedDict[str, _Entry] = OrderedDict()
+        self._entries: OrderedDict[str, _Entry | Fetch] = OrderedDict()
+        self.cache = ChunkCache(r.text, policy.max_bytes, policy.opens, policy.store)
         self._kept: OrderedDict[str, bytes] = OrderedDict()
         self._kept_bytes = 0
         self._open = 0
@@ -174,19 +176,58 @@ class PayloadPlane:
 
     def publish(self, graph: Kernel, source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[Any]:
         """Publish an event with a lazy payload; see `Payloads.publish`."""
-        size = source.logical_length_bytes
-        if size is not None and size > self.policy.open_bytes:
+        self.check_size(source.logical_length_bytes or 0)
+        return self._publish(graph, self._reference(graph, ""), _Entry(source, source.digest), envelope)
+
+    def check_size(self, size: int) -> None:
+        """Return if a payload of this size may be in memory as a whole.
+
+        :raises TooLarge: if not
+        """
+        if size > self.policy.open_bytes:
             raise TooLarge(
                 f"a payload on {self.route.text} has {size} bytes, above the limit of {self.policy.open_bytes}",
-                fix="raise open_bytes in the payload policy, or split the payload",
+                fix="raise open_bytes in the payload policy, or use publish_file and reader",
                 item=self.route.text,
                 size_bytes=size,
                 limit_bytes=self.policy.open_bytes,
             )
+
+    def publish_chunks(
+        self, graph: Kernel, source: Fetch, root: str, envelope: Envelope, *, copy: bool = False
+    ) -> Event[Any]:
+        """Publish an event whose payload is fetched in chunks.
+
+        :param copy: copy the chunks to the store first
+        :raises WiringError: if the retention is `non_replayable`
+        """
+        if self.policy.retention == "non_replayable":
+            raise WiringError(
+                f"payloads of {self.route.text} are opened only once, so they cannot be read by range",
+                fix="use another retention",
+                item=self.route.text,
+            )
+        reference = self._reference(graph, root)
+        fetch = self.cache.verified(graph.producer, reference, source)
+        try:
+            for number in range(ChunkIndex.parse(fetch(INDEX), self.route.text).count if copy else 0):
+                fetch(number)
+            return self._publish(graph, reference, fetch, envelope)
+        except BaseException:
+            self.cache.evict(graph.producer, reference)
+            raise
+
+    def _reference(self, graph: Kernel, root: str) -> str:
+        now_ms = max(0, wall_ns(graph) // 1_000_000)
         with self._changed:
             self._number += 1
-            reference = f"lazy:{graph.incarnation.hex()}:{self.route.tag.hex()}:{self._number}"
-            self._entries[reference] = _Entry(source, source.digest)
+            return str(Reference(graph.incarnation.hex(), self.route.tag.hex(), self._number, now_ms, root))
+
+    def _publish(
+        self, graph: Kernel, reference: str, entry: _Entry | Fetch, envelope: Envelope
+    ) -> Event[Any]:
+        with self._changed:
+            self._entries[reference] = entry
             while len(self._entries) > SOURCES_MAX:
                 self._drop(next(iter(self._entries)))
         try:
@@ -201,6 +242,7 @@ class PayloadPlane:
         self._forget(reference)
 
     def _forget(self, reference: str) -> None:
+        self.cache.memory.forget(reference)
         self._kept_bytes -= len(self._kept.pop(reference, b""))
 
     def evict(self, event: Event[Any]) -> None:
@@ -209,42 +251,71 @@ class PayloadPlane:
             self._drop(event.payload_reference or "")
         if self.policy.store is not None and event.payload_reference is not None:
             self.policy.store.delete(("payload", event.payload_reference))
+        self.cache.evict(event.producer, event.payload_reference or "")
 
-    def open(self, event: Event[T], wait: bool) -> OpenedPayload[T]:
-        """Open a payload; see `Payloads.open`."""
-        reference = event.payload_reference or ""
+    def is_whole(self, reference: str) -> bool:
+        """Return whether a payload has a source here that returns all of it at once."""
+        return isinstance(self._entries.get(reference), _Entry)
+
+    def chunks(self, producer: bytes, reference: str) -> Fetch:
+        """Return the chunks of a payload that has a source here, or is in the store.
+
+        :raises PayloadGone: otherwise
+        """
+        entry = self._entries.get(reference)
+        if isinstance(entry, _Entry):
+            return partial(self._chunk_of_whole, reference)
+        if entry is not None:
+            return entry
+        if not self.cache.stores(producer, reference):
+            raise self._gone(reference)
+        return self.cache.verified(producer, reference, partial(self._missing, reference))
+
+    def _missing(self, reference: str, number: int) -> bytes:
+        raise self._gone(reference)
+
+    def _chunk_of_whole(self, reference: str, number: int) -> bytes:
+        if number == INDEX and self.policy.retention == "non_replayable":
+            # Each reader begins with the index, and only the first one gets it.
+            self.cache.memory.forget(reference)
+        return chunk_of(
+            self.cache.memory.get(reference, partial(self.open, reference, reference, True)), number
+        )
+
+    def open(self, reference: str, event: str, wait: bool) -> bytes:
+        """Open a whole payload; see `Payloads.open`.
+
+        :param event: names the payload in errors
+        """
         with self._changed:
             self._count["opens"] += 1
             entry = self._entries.get(reference)
-            if entry is None or (entry.used and self.policy.retention == "non_replayable"):
+            if not isinstance(entry, _Entry) or (entry.used and self.policy.retention == "non_replayable"):
                 raise self._gone(event)
             kept = self._kept.get(reference)
             if kept is not None:
                 self._count["hits"] += 1
-                return OpenedPayload(event, kept)
+                return kept
             fetch = entry.fetching
             if fetch is not None:
                 self._count["shared"] += 1
                 mine = None
             else:
                 self._spend(entry, wait)
-                fetch = mine = entry.fetching = _Fetch()
+                fetch = mine = entry.fetching = SharedFetch()
         if mine is None:
             if not wait and not fetch.done.is_set():
                 raise self._busy()
-            fetch.done.wait()
         else:
             self._fetch(reference, entry, mine)
-        if fetch.error is not None:
-            raise fetch.error
-        return OpenedPayload(event, fetch.data or b"")
+        return fetch.result()
 
-    def _gone(self, event: Event[Any]) -> PayloadGone:
+    def _gone(self, event: str) -> PayloadGone:
         self._count["gone"] += 1
         return PayloadGone(
-            f"the payload of {event.id} on {self.route.text} is no longer available",
+            f"the payload of {event} on {self.route.text} is no longer available",
             fix="open payloads earlier, or change the retention with graph.payloads.configure",
-            event=event.id,
+            event=event,
             route=self.route.text,
         )
 
@@ -267,7 +338,7 @@ class PayloadPlane:
         self._open += 1
         self._open_bytes += size
 
-    def _fetch(self, reference: str, entry: _Entry, fetch: _Fetch) -> None:
+    def _fetch(self, reference: str, entry: _Entry, fetch: SharedFetch) -> None:
         try:
             fetch.data = self._read(reference, entry)
         except BaseException as error:  # noqa: BLE001 - raised by whoever waits for this fetch
@@ -309,6 +380,8 @@ class PayloadPlane:
     def _keep(self, reference: str, data: bytes) -> None:
         if self.policy.retention != "inline" or reference not in self._entries:
             return
+        if len(data) > self.policy.max_bytes and self.cache.memory.fetching(reference):
+            return  # It is being read in chunks, which needs its source.
         self._kept[reference] = data
         self._kept_bytes += len(data)
         while self._kept_bytes > self.policy.max_bytes:
@@ -318,18 +391,18 @@ class PayloadPlane:
     def demand(self) -> PayloadDemand:
         """Return the counters of this route."""
         with self._changed:
-            c = self._count
+            c, chunks = self._count, self.cache
             return PayloadDemand(
                 self.route.text,
                 c["opens"],
-                c["fetches"],
-                c["hits"],
-                c["shared"],
-                c["bytes"],
-                self._kept_bytes,
+                c["fetches"] + chunks.fetches,
+                c["hits"] + chunks.memory.hits,
+                c["shared"] + chunks.memory.shared,
+                c["bytes"] + chunks.fetched_bytes,
+                self._kept_bytes + chunks.memory.size_bytes,
                 self._open,
                 self.policy.opens - self._open,
                 c["waits"],
                 c["gone"],
-                c["damaged"],
+                c["damaged"] + chunks.damaged,
             )

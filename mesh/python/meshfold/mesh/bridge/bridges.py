@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from meshfold.core import Address
+from meshfold.core import Address, Route
 from meshfold.core.errors import KeyMissing, MeshfoldError
 from meshfold.mesh.bridge.incoming import IncomingBridge
 from meshfold.mesh.bridge.outgoing import OutgoingBridge
@@ -30,6 +30,11 @@ class Bridges:
         self._written: dict[str, Address] = {}
         #: the uses when the node began to stop
         self._final_uses: list[RouteUse] | None = None
+
+    def shared(self, address: str) -> Route[Any] | None:
+        """The route with an address, if this node shares it."""
+        bridge = self.outgoing.get(address)
+        return None if bridge is None or bridge.state == "closed" else bridge.route
 
     def add_written(self, address: Address) -> bool:
         """Note that this node writes to a route of another node. Return whether that is new."""

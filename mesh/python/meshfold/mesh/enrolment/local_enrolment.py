@@ -33,6 +33,7 @@ __all__ = (
     "capabilities_for",
     "check_voters",
     "enrol_locally",
+    "grant_locally",
     "identity_of",
     "local_identity",
     "local_voters",
@@ -222,6 +223,20 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
         write_private(own, grant.raw)
     store = LocalStore(authority, folder, keys, context.voters)
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
+
+
+def grant_locally(context: Context, name: str, capabilities: Sequence[Capability], now_ms: int) -> Grant:
+    """Issue a further grant to `name`, and put it into its folder. The node has it from its next start."""
+    assert context.authority_dir is not None
+    grant = AuthorityFolder.open(context.authority_dir).issuer.issue_grant(
+        enrol_locally(context, name, now_ms).identity.node_pub,
+        tuple(capabilities),
+        not_before_ms=AT_ONCE,
+        not_after_ms=now_ms + GRANT_MS,
+        policy_epoch=0,
+    )
+    save_grants(context.state_dir / "nodes" / escape_token(name), [grant])
+    return grant
 
 
 def identity_of(context: Context, name: str) -> Identity:

@@ -28,6 +28,8 @@ from meshfold.mesh.node.heartbeats import HeartbeatReceiver, Heartbeats
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.span_attributes import span_attributes
 from meshfold.mesh.node.voter_watch import VoterWatch
+from meshfold.mesh.payloads.client import PayloadClient
+from meshfold.mesh.payloads.server import PayloadServer
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.control_log import RemoteLog
 from meshfold.mesh.rpc.election import MeshElectorate
@@ -100,6 +102,8 @@ class Session:
             runtime, requester, responder, bridges, receiver, discovery, clock_check, voter, self.metrics
         )
         answer_graph_queries(runtime, responder)
+        PayloadServer(runtime, responder, policy_sync, bridges.shared)
+        self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 
     async def start(self, wait_s: float | None = None) -> None:
         """Connect and take part.
@@ -159,6 +163,7 @@ class Session:
     async def close(self) -> None:
         """Flush, say goodbye and stop. Idempotent."""
         runtime = self.runtime
+        self._payloads.close()
         await self._retained.close()
         self.bridges.freeze_uses()
         await self.discovery.close()

@@ -1,0 +1,118 @@
+"""Answers the query `payload`: the chunks of lazy payloads on the routes that this node shares."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold.core import Address, Route
+from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, PayloadGone, TooLarge, WouldBlock
+from meshfold.core.model.registry import Action
+from meshfold.core.payloads.chunks import INDEX, ChunkIndex
+from meshfold.core.payloads.reference import Reference
+from meshfold.core.ports import Decision
+from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
+from meshfold.mesh.records import VALUE_BYTES_MAX, convert
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.policy_sync import PolicySync
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import CaveatKind, Identity
+from msgspec import structs
+
+__all__ = ("PayloadServer",)
+
+#: Sources that are read at once. The node needs its other threads for its own files.
+READS_MAX: Final = 2
+#: Queries that wait for them. Further readers are told to try again.
+WAITING_MAX: Final = 32
+
+
+class PayloadServer:
+    """Sends chunks to readers. The grant is checked for each chunk, so a revocation ends a transfer.
+
+    :param shared: returns the route with an address, if this node shares it
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        responder: Responder,
+        policy_sync: PolicySync,
+        shared: Callable[[str], Route[Any] | None],
+    ) -> None:
+        self._runtime = runtime
+        self._policy_sync = policy_sync
+        self._shared = shared
+        self._reads = asyncio.Semaphore(READS_MAX)
+        self._waiting = 0
+        responder.answers("payload", self._answer)
+
+    async def _answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        query = convert(args, ChunkQuery)
+        address = Address.parse(query.route)
+        decision = self._authorize(sender, address, Reference.parse(query.reference))
+        route = self._shared(address.text)
+        if route is None:
+            # Readers try again, because this node may just have started.
+            raise WouldBlock(f"{self._runtime.name} does not share {address.short}", route=address.short)
+        if self._waiting >= WAITING_MAX:
+            raise WouldBlock(f"{self._runtime.name} is busy with other payloads", route=route.text)
+        self._waiting += 1
+        try:
+            async with self._reads:
+                data = await asyncio.to_thread(self._read, route, query, decision)
+        finally:
+            self._waiting -= 1
+        part = self._within_budget(decision, data[query.offset :], route)
+        if query.number == INDEX and not query.offset:
+            self._runtime.audit.note(sender.name, "open payload", route.text, True, query.reference)
+        return structs.asdict(ChunkPart(part, query.offset + len(part) < len(data)))
+
+    def _authorize(self, sender: Identity, address: Address, reference: Reference) -> Decision:
+        book = self._runtime.book
+        self._policy_sync.require_fresh()
+        decision = book.require(sender.tag, Action.PAYLOAD_OPEN, address)
+        if reference.published_ms < book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address):
+            raise GrantDenied(
+                f"the grant of {sender.name} allows only later payloads of {address.short}",
+                principal=sender.name,
+                action="PAYLOAD_OPEN",
+                route=address.short,
+            )
+        return decision
+
+    def _read(self, route: Route[Any], query: ChunkQuery, decision: Decision) -> bytes:
+        size_max = _limit(decision, CaveatKind.OPEN_BYTES)
+        fetch = self._runtime.graph.payloads.chunks(route, query.reference)
+        try:
+            if size_max is not None and (size := ChunkIndex.parse(fetch(INDEX), route.text).size) > size_max:
+                raise TooLarge(
+                    f"the grant allows payloads of at most {size_max} bytes on {route.text}",
+                    item=route.text,
+                    size_bytes=size,
+                    limit_bytes=size_max,
+                )
+            return fetch(query.number)
+        except MeshfoldError:
+            raise
+        except Exception as error:  # noqa: BLE001 - a function of the application failed
+            raise PayloadGone(
+                f"the source of a payload of {route.text} raised {type(error).__name__}",
+                event="",
+                route=route.text,
+            ) from None
+
+    def _within_budget(self, decision: Decision, data: bytes, route: Route[Any]) -> bytes:
+        limits = (_limit(decision, kind) for kind in (CaveatKind.BYTES_PER_S, CaveatKind.OPEN_BYTES))
+        part = data[: min(limit for limit in (VALUE_BYTES_MAX, *limits) if limit is not None)]
+        now_ns = self._runtime.clock.mono_ns()
+        try:
+            self._runtime.budgets.spend(decision, events=0, size_bytes=len(part), now_ns=now_ns)
+        except FrameRejected as error:
+            raise WouldBlock(error.detail, route=route.text) from None
+        return part
+
+
+def _limit(decision: Decision, kind: CaveatKind) -> int | None:
+    return min((limit for found, limit in decision.limits if found == kind), default=None)

@@ -1,0 +1,177 @@
+"""Lazy payloads between nodes, over a real server."""
+
+from __future__ import annotations
+
+import asyncio
+import filecmp
+import os
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+from meshfold.core import Event, Route, Schema, route
+from meshfold.core.errors import (
+    FrameRejected,
+    GrantDenied,
+    PayloadDamaged,
+    TooLarge,
+    TransportTimeout,
+    WiringError,
+)
+from meshfold.core.model.registry import Action
+from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX
+from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
+from meshfold.core.payloads.sources import chunk_of
+from meshfold.core.stores import Keyspace
+from meshfold.mesh import Node
+from meshfold.mesh.local import LocalMesh
+from meshfold.security import Capability, Caveat, CaveatKind, Identity
+from waiting import WAIT_S, until
+
+SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
+RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes())
+DATA = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "scan").write_bytes(DATA)
+    return tmp_path / "scan"
+
+
+async def arrived(owner: Node, reader: Node, r: Route[bytes]) -> Event[bytes]:
+    """Connect a route, and return its newest event at the reader."""
+    await owner.share(r).ready(WAIT_S)
+    await reader.read(r).ready(WAIT_S)
+    await until(lambda: reader.graph.latest(r))
+    event = reader.graph.latest(r)
+    assert event is not None
+    return event
+
+
+def read(node: Node, event: Event[bytes], start: int, length: int) -> bytes | None:
+    with node.graph.payloads.reader(event) as reader:
+        reader.seek(start)
+        return reader.read(length)
+
+
+class Meter:
+    """A TCP proxy that counts the bytes in both directions."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self.moved = self.open = 0
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.open += 1
+        back, forth = await asyncio.open_connection("127.0.0.1", self._port)
+        await asyncio.gather(self._copy(reader, forth), self._copy(back, writer), return_exceptions=True)
+        self.open -= 1
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            while data := await reader.read(1 << 20):
+                self.moved += len(data)
+                writer.write(data)
+        finally:
+            writer.close()
+
+
+@pytest.mark.parametrize("size", [4 << 20, pytest.param(1 << 30, marks=pytest.mark.slow)])
+async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
+    os.truncate(file, size)
+    assert mesh.server is not None
+    meter = Meter(mesh.server.port)
+    async with await asyncio.start_server(meter.serve, "127.0.0.1") as proxy:
+        mesh.announce(f"nats://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("far") as far:
+            for owner, reader, r in ((edge, hub, SCANS), (hub, far, RELAYED)):
+                await owner.share(r).ready(WAIT_S)
+                await reader.read(r).ready(WAIT_S)
+            marks: list[int] = []
+            edge.graph.observe(SCANS, lambda event: marks.append(meter.moved))
+            hub.graph.observe(SCANS, lambda event: hub.graph.payloads.forward(event, RELAYED))
+            far.graph.observe(RELAYED, lambda event: marks.append(meter.moved))
+            published = await asyncio.to_thread(edge.graph.payloads.publish_file, SCANS, file)
+            event = await arrived(hub, far, RELAYED)
+            assert marks[1] - marks[0] < 64 * 1024
+            assert event.parents == [published.id]
+            assert edge.graph.payloads.demand()[0].fetches == 0
+
+            reads = (asyncio.to_thread(read, far, event, CHUNK_BYTES - 5, 10) for _ in range(2))
+            assert await asyncio.gather(*reads) == [DATA[CHUNK_BYTES - 5 : CHUNK_BYTES + 5]] * 2
+            assert [node.graph.payloads.demand()[0].fetches for node in (edge, hub, far)] == [2, 2, 2]
+
+            copy = file.with_name("copy")
+            await asyncio.to_thread(lambda: far.graph.payloads.reader(event).save(copy))
+            for row in (row for node in (edge, hub, far) for row in node.graph.payloads.demand()):
+                assert row.fetched_bytes == size and row.kept_bytes <= PayloadPolicy().max_bytes
+        await until(lambda: not meter.open)
+    assert filecmp.cmp(file, copy, shallow=False)
+    copy.unlink()
+
+
+async def test_a_transfer_continues_after_the_owner_restarts(mesh: LocalMesh, file: Path) -> None:
+    with Keyspace(file.with_name("store")) as store:
+        async with mesh.node("hub") as hub:
+            async with mesh.node("edge") as edge:
+                edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store", store=store))
+                edge.graph.payloads.publish_file(SCANS, file)
+                event = await arrived(edge, hub, SCANS)
+                assert await asyncio.to_thread(read, hub, event, 0, 4) == DATA[:4]
+            async with mesh.node("far") as far:
+                far.graph.payloads.configure(SCANS, PayloadPolicy(timeout=0.1))
+                with pytest.raises(TransportTimeout):
+                    await far.graph.payloads.aopen(event)
+            opening = asyncio.create_task(hub.graph.payloads.aopen(event))
+            edge = mesh.node("edge")
+            edge.graph.payloads.configure(SCANS, PayloadPolicy("separate_store", store=store))
+            async with edge:
+                edge.share(SCANS)
+                assert (await opening).data == DATA
+            assert hub.graph.payloads.demand()[0].fetched_bytes == len(DATA)
+
+
+async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, file: Path) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        edge.graph.payloads.publish_file(SCANS, file)
+        event = await arrived(edge, hub, SCANS)
+        with pytest.raises(WiringError, match="event loop"):
+            hub.graph.payloads.open(event)
+        index, more = chunk_of(DATA[::-1], INDEX), False
+
+        async def lie(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+            data = index if args["number"] == INDEX else chunk_of(DATA[::-1], args["number"])
+            return {"data": data, "more": more}
+
+        edge.session.responder.answers("payload", lie)
+        with pytest.raises(PayloadDamaged, match="the index"):
+            await hub.graph.payloads.aopen(event)
+        index = edge.graph.payloads.chunks(SCANS, event.payload_reference or "")(INDEX)
+        with pytest.raises(PayloadDamaged, match="chunk 0"):
+            await hub.graph.payloads.aopen(event)
+        more = True
+        with pytest.raises(FrameRejected, match="size"):
+            await hub.graph.payloads.aopen(event)
+
+
+@pytest.mark.parametrize(
+    ("action", "caveats", "error"),
+    [
+        (Action.META_READ, (), GrantDenied),
+        (Action.PAYLOAD_OPEN, (Caveat(CaveatKind.SINCE_MS, (2**50,)),), GrantDenied),
+        (Action.PAYLOAD_OPEN, (Caveat(CaveatKind.OPEN_BYTES, (CHUNK_BYTES,)),), TooLarge),
+    ],
+)
+async def test_the_owner_checks_the_grant(
+    mesh: LocalMesh, action: Action, caveats: tuple[Caveat, ...], error: type[Exception]
+) -> None:
+    mesh.grant("outsider", Capability(action | Action.META_READ, SCANS.address, caveats))
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+        edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA))
+        event = await arrived(edge, hub, SCANS)
+        assert (await hub.graph.payloads.aopen(event)).data == DATA
+        args: dict[str, Any] = {"route": SCANS.address, "reference": event.payload_reference}
+        with pytest.raises(error):
+            await outsider.query("payload", node="edge", timeout=WAIT_S, number=0, offset=0, **args)
