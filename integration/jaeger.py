@@ -1,6 +1,6 @@
 """Starts a real Jaeger for a test, on free ports, and reads traces from its query API.
 
-The binary is the one in `MESHFOLD_TEST_JAEGER`, `jaeger` on the PATH, or the one that `tools/build_jaeger.sh` has cached. If
+The binary is the one in `MESHFOLD_TEST_JAEGER`, `jaeger-all-in-one` on the PATH, or the one that `tools/build_jaeger.sh` has cached. If
 there is none, the test is skipped, and fails if `CI` is set. The message names the command that builds Jaeger.
 """
 
@@ -24,17 +24,30 @@ from typing import Any, Self
 import pytest
 
 HERE = Path(__file__).parent
-CONFIG = HERE / "jaeger.yaml"
 BUILD = HERE.parent / "tools/build_jaeger.sh"
 #: Timeout for a start or an answer. No test depends on its speed.
 WAIT_S = 60.0
 #: How often to try to start Jaeger. Another process may take a free port before Jaeger does.
 STARTS_MAX = 3
+#: The options for all addresses on which Jaeger listens. The tests use the first three.
+LISTENERS = (
+    "query.http-server.host-port",
+    "collector.otlp.http.host-port",
+    "collector.otlp.grpc.host-port",
+    "query.grpc-server.host-port",
+    "admin.http.host-port",
+    "collector.grpc-server.host-port",
+    "collector.http-server.host-port",
+    "http-server.host-port",
+    "processor.jaeger-binary.server-host-port",
+    "processor.jaeger-compact.server-host-port",
+    "processor.zipkin-compact.server-host-port",
+)
 
 
 def find_jaeger() -> Path:
     """Return the path of the binary. If there is none, skip the test, or fail it if `CI` is set."""
-    named = os.environ.get("MESHFOLD_TEST_JAEGER") or shutil.which("jaeger")
+    named = os.environ.get("MESHFOLD_TEST_JAEGER") or shutil.which("jaeger-all-in-one")
     if named:
         return Path(named)
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "meshfold"
@@ -58,6 +71,7 @@ class JaegerSpan:
     """A span from the query API. `parents` and `links` contain (trace id, span id)."""
 
     service: str
+    instance: str
     name: str
     trace: str
     span: str
@@ -74,7 +88,7 @@ class JaegerServer:
         self._binary = find_jaeger()
         self._log = folder / "jaeger.log"
         self._process: subprocess.Popen[bytes] | None = None
-        self.otlp_url = self.query_url = ""
+        self.otlp_url = self.grpc_url = self.query_url = ""
 
     def __enter__(self) -> Self:
         for _ in range(STARTS_MAX):
@@ -87,14 +101,14 @@ class JaegerServer:
         raise AssertionError(f"Jaeger does not start: {self._log.read_text()[-2000:]}")
 
     def _start(self) -> None:
-        http, grpc, otlp = (f"127.0.0.1:{port}" for port in _free_ports(3))
-        self.query_url, self.otlp_url = f"http://{http}", f"http://{otlp}"
-        addresses = {"JAEGER_QUERY_HTTP": http, "JAEGER_QUERY_GRPC": grpc, "JAEGER_OTLP_HTTP": otlp}
+        addresses = [f"127.0.0.1:{port}" for port in _free_ports(len(LISTENERS))]
+        self.query_url, self.otlp_url, self.grpc_url = (f"http://{one}" for one in addresses[:3])
+        options = [f"--{name}={one}" for name, one in zip(LISTENERS, addresses, strict=True)]
         # Otherwise Jaeger sends traces of itself to a default address.
-        environment = {**os.environ, **addresses, "OTEL_TRACES_SAMPLER": "always_off"}
+        environment = {**os.environ, "OTEL_TRACES_SAMPLER": "always_off"}
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [self._binary, "--config", CONFIG], env=environment, stdout=log, stderr=log
+                [self._binary, *options], env=environment, stdout=log, stderr=log
             )
 
     def wait(self, condition: Callable[[], Any], what: str) -> Any:
@@ -157,6 +171,10 @@ class JaegerServer:
 
 def _spans(trace: dict[str, Any]) -> list[JaegerSpan]:
     services = {name: process["serviceName"] for name, process in trace["processes"].items()}
+    instances = {
+        name: next(tag["value"] for tag in process["tags"] if tag["key"] == "service.instance.id")
+        for name, process in trace["processes"].items()
+    }
 
     def references(span: dict[str, Any], kind: str) -> tuple[tuple[str, str], ...]:
         return tuple((one["traceID"], one["spanID"]) for one in span["references"] if one["refType"] == kind)
@@ -164,6 +182,7 @@ def _spans(trace: dict[str, Any]) -> list[JaegerSpan]:
     spans = [
         JaegerSpan(
             services[span["processID"]],
+            instances[span["processID"]],
             span["operationName"],
             span["traceID"],
             span["spanID"],

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from jaeger import JaegerServer, JaegerSpan
+from machines import Machine
 from meshfold.mesh.local import LocalMesh
 
 pytestmark = [pytest.mark.jaeger, pytest.mark.timeout(300)]
@@ -117,3 +118,33 @@ def test_what_is_made_of_two_traces_is_a_new_one_that_links_both(
     processed = named(jaeger.trace(published[1]))["hub: process edge/thermal/raw"]
     assert (processed.trace, processed.span) in root.links
     assert len(root.links) == 2
+
+
+def test_three_nodes_export_over_grpc_as_one_service_and_nothing_arrives_before_it_was_sent(
+    jaeger: JaegerServer, tmp_path: Path
+) -> None:
+    environ = {
+        "OTEL_EXPORTER_OTLP_ENDPOINT": jaeger.grpc_url,
+        "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc",
+        "OTEL_SERVICE_NAME": "plant",
+        "MESHFOLD_JAEGER": jaeger.query_url,
+    }
+
+    def complete() -> list[list[JaegerSpan]]:
+        traces = jaeger.find("plant", meshfold_route="edge/host/cpu")
+        return [spans for spans in traces if {one.instance for one in spans} >= {"edge", "hub", "node-3"}]
+
+    machine = Machine(tmp_path / "machine", environ=environ)
+    try:
+        machine.start_meshfold("up", "--nodes", "3")
+        traces = jaeger.wait(complete, "a trace of three nodes")
+        for spans in traces:
+            sent = [
+                one.start_us for one in spans if one.name in ("publish edge/host/cpu", "send edge/host/cpu")
+            ]
+            assert all(one.start_us >= max(sent) for one in spans if one.name == "process edge/host/cpu")
+        root = traces[0][0]
+        why = machine.ask("why", root.tags["meshfold.event.id"])
+        assert why["trace_url"] == f"{jaeger.query_url}/trace/{root.trace}"
+    finally:
+        machine.stop()

@@ -27,7 +27,7 @@ if [[ ! -x $binary ]]; then
     (
         cd "$work"
         CGO_ENABLED=0 GOTOOLCHAIN=local GOFLAGS='-mod=mod -buildvcs=false -trimpath' \
-            go build -ldflags='-s -w' -o jaeger github.com/jaegertracing/jaeger/cmd/jaeger >&2
+            go build -ldflags='-s -w' -o jaeger github.com/jaegertracing/jaeger/cmd/all-in-one >&2
         if ! cmp -s go.sum "$source_folder/go.sum"; then
             echo "build_jaeger: the downloaded sources do not match tools/jaeger/go.sum" >&2
             exit 1

@@ -66,6 +66,7 @@ WELL: dict[str, Any] = {
     "failures": 0,
     "transport": {"published": 3},
     "spans": {"recorded": 6, "exported": 5, "failed": 1, "dropped": 0},
+    "traces": {"edge/thermal/raw": "ef" * 16},
     "groups": [{"group": "control", "leader": "hub", "term": 3}],
 }
 
@@ -149,6 +150,19 @@ def test_metrics_have_every_figure_under_its_labels() -> None:
     assert found["meshfold_grant_denials_total", frozenset({"hub"})] == 1
 
 
+def test_counters_of_losses_start_at_zero() -> None:
+    found = samples(render([{**WELL, "bridges": [{**BRIDGE, "dropped": {}}], "rejected": {}}]))
+    assert found["meshfold_route_dropped_total", frozenset({"hub", RAW.text, "in", "link_loss"})] == 0
+    assert found["meshfold_rejected_total", frozenset({"hub", "sig"})] == 0
+
+
+def test_openmetrics_links_a_route_to_a_trace() -> None:
+    page = render([WELL], "application/openmetrics-text; version=1.0.0").decode()
+    assert f'route="{RAW.text}"}} 7.0 # {{trace_id="{"ef" * 16}"}} 1.0' in page
+    assert page.endswith("# EOF\n")
+    assert b"trace_id" not in render([WELL])
+
+
 def test_the_guide_names_every_metric_and_no_other() -> None:
     guide = (Path(__file__).parents[2] / "docs/guide/telemetry.md").read_text()
     families = text_string_to_metric_families(render([WELL]).decode())
@@ -173,11 +187,11 @@ def test_metrics_of_several_nodes_stand_side_by_side() -> None:
 
 @pytest.fixture
 def server() -> Iterator[HealthServer]:
-    def broken(verbose: bool) -> Any:
+    def broken(request: object) -> Any:
         raise RuntimeError("secret words")
 
     pages: dict[str, Page] = {
-        "/page": lambda verbose: (HTTPStatus.OK, "text/plain", b"verbose" if verbose else b"terse"),
+        "/page": lambda request: (HTTPStatus.OK, "text/plain", b"verbose" if request.verbose else b"terse"),
         "/broken": broken,
     }
     running = HealthServer("127.0.0.1:0", pages)

@@ -13,7 +13,7 @@ from meshfold.mesh.telemetry.metrics import render
 from prometheus_client.parser import text_string_to_metric_families
 from test_health import WELL
 
-FOLDER = Path(__file__).parents[2] / "docs/monitoring"
+FOLDER = Path(__file__).parents[2] / "helm/meshfold/monitoring"
 ALERTS: list[dict[str, Any]] = [
     rule
     for group in yaml.safe_load((FOLDER / "alerts.yaml").read_text())["groups"]

@@ -178,12 +178,11 @@ async def test_node_run_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMe
             while text not in (line := (await process.stderr.readline()).decode()):
                 assert line, f"it ended without saying {text!r}"
 
-    for more in ((), ("--wait", "0.1")):
-        process = await started(*more)
-        await says(process, "cannot connect")
-        assert await process.wait() != 0
+    process = await started("--wait", "0.1")
+    await says(process, "cannot connect")
+    assert await process.wait() != 0
     # One that waits can be told to end.
-    process = await started("--wait", "60")
+    process = await started()
     await says(process, "waits for its server")
     process.terminate()
     await says(process, "stopped")

@@ -119,7 +119,8 @@ async def test_spans_carry_the_attributes_of_their_event(mesh: LocalMesh, sink: 
     resource = spans["hub process edge/thermal/raw"].resource
     assert resource["service.name"] == "hub"
     assert resource["service.namespace"] == mesh.name
-    assert resource["service.instance.id"] == hub.incarnation
+    assert resource["service.instance.id"] == "hub"
+    assert resource["meshfold.incarnation"] == hub.incarnation
 
 
 async def test_inputs_of_two_traces_are_links_of_a_new_one(mesh: LocalMesh, sink: OtlpSink) -> None:
@@ -365,7 +366,7 @@ def test_a_ratio_that_is_none_and_a_protocol_there_is_not_are_named() -> None:
         )
     with pytest.raises(ConfigError, match="OTEL_EXPORTER_OTLP_PROTOCOL"):
         TelemetrySettings.from_environ(
-            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4317", "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"}
+            {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://c:4317", "OTEL_EXPORTER_OTLP_PROTOCOL": "http/json"}
         )
     with pytest.raises(ConfigError, match="--otlp"):
         TelemetrySettings().with_endpoint("nonsense", "--otlp")

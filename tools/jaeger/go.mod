@@ -1,4 +1,4 @@
-// What tools/build_jaeger.sh builds: a Jaeger for the tests, pinned with all it is made of by go.sum.
+// What tools/build_jaeger.sh builds: Jaeger all-in-one for the tests. go.sum pins its dependencies.
 module meshfold.example/jaeger
 
 go 1.23.0

@@ -1,5 +1,6 @@
 """The command `meshfold`."""
 
+import os
 import sys
 
 __all__ = ("main",)
@@ -9,6 +10,12 @@ INTERRUPTED = 130
 
 def main() -> None:
     """Run the command line. Ctrl-C exits without a traceback, even during imports."""
+    if os.getpid() == 1:
+        import signal
+
+        # Process 1 of a container ignores signals for which it has no handler.
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda number, frame: os._exit(128 + number))
     try:
         from meshfold.mesh.cli.interrupts import exit_on_interrupt
 

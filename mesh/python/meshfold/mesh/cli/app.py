@@ -152,7 +152,14 @@ def _summary(document: dict[str, Any]) -> list[str]:
 
 @app.command()
 @on_mesh
-def why(call: Call, event: Annotated[str, typer.Argument(help="an event's id")]) -> None:
+def why(
+    call: Call,
+    event: Annotated[str, typer.Argument(help="an event's id")],
+    jaeger: Annotated[
+        str | None,
+        typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
+    ] = None,
+) -> None:
     """The causes of an event, across nodes.
 
     Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys; print(json.load(sys.stdin)['id'])")
@@ -165,7 +172,9 @@ def why(call: Call, event: Annotated[str, typer.Argument(help="an event's id")])
         causes = [line for cause in found["causes"] for line in lines(cause, depth + 1)]
         return own + causes + unanswered(found.get("silent", ()))
 
-    call.emit(tree, lines)
+    url = f"{jaeger.rstrip('/')}/trace/{tree['trace']}" if jaeger and tree.get("trace") else None
+    link = [f"trace, if it was sampled: {url}"] if url else []
+    call.emit({**tree, "trace_url": url}, lambda found: lines(found) + link)
     raise typer.Exit(0 if tree["known"] else 1)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
@@ -343,7 +344,7 @@ def run(
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            help="wait so long for a server that cannot be reached; default: a voter waits until it is there, others do not",
+            help="wait so long for a server that cannot be reached; default: until it is there",
         ),
     ] = None,
 ) -> None:
@@ -366,6 +367,8 @@ def run(
         "log_level": log_level,
         "log_format": log_format,
     }
-    wait_s = None if wait is None else parse_duration(wait if wait[-1:].isalpha() else f"{wait}s", "--wait")
+    wait_s = (
+        math.inf if wait is None else parse_duration(wait if wait[-1:].isalpha() else f"{wait}s", "--wait")
+    )
     run_in_foreground(config, options, wait_s)
     say("stopped")

@@ -27,7 +27,7 @@ from meshfold.security.join import TOKEN_TEXT_MAX
 __all__ = ("run_in_foreground",)
 
 
-def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: float | None = None) -> None:
+def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: float) -> None:
     """Run a node until SIGTERM, SIGINT or SIGHUP.
 
     :param wait_s: seconds to wait for the server, as `wait` of `Node.open`, also while it joins
@@ -50,7 +50,7 @@ async def _run(
     settings: NodeSettings,
     folder: Path,
     app: Any,
-    wait_s: float | None,
+    wait_s: float,
 ) -> None:
     running = _Running()
     server = None
@@ -84,10 +84,10 @@ async def _join_and_run(
     folder: Path,
     app: Any,
     state: _Running,
-    wait_s: float | None,
+    wait_s: float,
 ) -> None:
     if not (folder / "context.json").exists() and not MemberFolder.exists(folder):
-        await _join(settings, folder, wait_s or 0.0)
+        await _join(settings, folder, wait_s)
     context, settings = find_mesh(None, config, options)
     name = settings.name or context.member or Identity.parse(context.voters[0]).name
     lock = FolderLock(_folder_of(context, name), f"process that runs {name}").acquire()

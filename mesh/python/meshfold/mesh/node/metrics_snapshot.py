@@ -48,7 +48,7 @@ class MetricsSnapshot:
             "members": [
                 {"name": one.name, "alive": one.alive, "age_s": one.age_ms / 1000}
                 for one in runtime.directory.members()
-                if one.id != own_id
+                if one.id != own_id and not one.left
             ],
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
             "queues": [row for row in self._queue_rows() if may_read(row["route"])],
@@ -57,6 +57,9 @@ class MetricsSnapshot:
             "failures": runtime.graph.failures()[0],
             "transport": dict(runtime.transport.counters()),
             "spans": runtime.recorder.counters(),
+            "traces": {
+                route: one for route, one in runtime.recorder.recent_traces().items() if may_read(route)
+            },
             "groups": self._voter.status(),
             "voter": {"trouble": control.log.trouble()} if control is not None else None,
         }

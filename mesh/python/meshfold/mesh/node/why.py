@@ -27,7 +27,7 @@ class LineageWalk:
         self._left = EVENTS_MAX
 
     async def walk(self, event: str, depth: int = DEPTH_MAX) -> dict[str, Any]:
-        """Return `{event, route, node, operator, taints, time, causes[], known, cut}`.
+        """Return `{event, route, node, operator, taints, time, trace, causes[], known, cut}`.
 
         :raises WiringError: if `event` is not an event id
         """
@@ -55,6 +55,7 @@ class LineageWalk:
             "operator": lineage.operator,
             "taints": [str(taint) for taint in lineage.taints],
             "time": lineage.time,
+            "trace": lineage.trace.hex(),
             "causes": causes,
             "known": True,
             "cut": cut,
@@ -75,6 +76,7 @@ def unknown_event(event: str, node: str, route: str | None = None) -> dict[str, 
         "operator": None,
         "taints": [],
         "time": None,
+        "trace": None,
         "causes": [],
         "known": False,
         "cut": False,

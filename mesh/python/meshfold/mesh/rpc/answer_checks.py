@@ -7,7 +7,7 @@ allow. `Requester.ask` checks every answer.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, Literal, TypedDict
+from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
 import msgspec
 from meshfold.core import Address
@@ -86,6 +86,7 @@ class _Why(TypedDict):
     route: str | None
     node: str
     known: bool
+    trace: NotRequired[Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")] | None]
     causes: list[_Why]
 
 

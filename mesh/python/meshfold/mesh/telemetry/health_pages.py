@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
 
-from meshfold.mesh.telemetry.health_server import TEXT, HealthServer, Page
-from meshfold.mesh.telemetry.metrics import CONTENT_TYPE, render
+from meshfold.mesh.telemetry.health_server import TEXT, HealthServer, Page, PageRequest
+from meshfold.mesh.telemetry.metrics import content_type, render
 from meshfold.mesh.telemetry.readiness import Check, readiness_checks, report
 
 __all__ = ("HealthSource", "Vitals", "serve_health", "share_health")
@@ -49,26 +49,26 @@ class _Pages:
             found |= _fetch(source)
         return found
 
-    def live(self, verbose: bool) -> tuple[HTTPStatus, str, bytes]:
+    def live(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
             self._fetch()
             check = Check("loop", True, "answers")
         except _LoopStuck:
             check = Check("loop", False, f"no answer within {LOOP_S:.0f} s")
-        return _answer("livez", [check], verbose)
+        return _answer("livez", [check], request)
 
     def _started(self) -> bool:
         return all(source.started() for source in self.sources)
 
-    def startup(self, verbose: bool) -> tuple[HTTPStatus, str, bytes]:
+    def startup(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         done = self._started()
-        return _answer("startup", [Check("started", done, "yes" if done else "not yet")], verbose)
+        return _answer("startup", [Check("started", done, "yes" if done else "not yet")], request)
 
-    def ready(self, verbose: bool) -> tuple[HTTPStatus, str, bytes]:
+    def ready(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
             nodes = self._fetch()
         except _LoopStuck:
-            return _answer("readyz", [Check("loop", False, f"no answer within {LOOP_S:.0f} s")], verbose)
+            return _answer("readyz", [Check("loop", False, f"no answer within {LOOP_S:.0f} s")], request)
         checks: list[Check] = []
         for name, vitals in nodes.items():
             if vitals is None:
@@ -79,18 +79,19 @@ class _Pages:
         # Its parts may be ready before the node has started.
         if not checks or not self._started():
             checks.append(Check("node", False, "starting"))
-        return _answer("readyz", checks, verbose)
+        return _answer("readyz", checks, request)
 
-    def metrics(self, verbose: bool) -> tuple[HTTPStatus, str, bytes]:
+    def metrics(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
             nodes = self._fetch()
         except _LoopStuck:
             return HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n"
-        return HTTPStatus.OK, CONTENT_TYPE, render(one for one in nodes.values() if one is not None)
+        page = render((one for one in nodes.values() if one is not None), request.accept)
+        return HTTPStatus.OK, content_type(request.accept), page
 
 
-def _answer(title: str, checks: list[Check], verbose: bool) -> tuple[HTTPStatus, str, bytes]:
-    ok, text = report(title, checks, verbose=verbose)
+def _answer(title: str, checks: list[Check], request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
+    ok, text = report(title, checks, verbose=request.verbose)
     return HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE, TEXT, text.encode()
 
 

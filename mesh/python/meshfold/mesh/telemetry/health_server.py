@@ -16,13 +16,13 @@ from collections import OrderedDict
 from collections.abc import Callable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.forks import register_after_fork
 
-__all__ = ("HealthServer", "Page")
+__all__ = ("HealthServer", "Page", "PageRequest")
 
 log = logging.getLogger("meshfold.telemetry")
 
@@ -34,8 +34,16 @@ POLL_S: Final = 0.1
 PATH_BYTES_MAX: Final = 2048
 TEXT: Final = "text/plain; charset=utf-8"
 
-#: Returns (status, content type, body) of a page. The argument is whether the query contains `verbose`.
-Page = Callable[[bool], tuple[HTTPStatus, str, bytes]]
+
+class PageRequest(NamedTuple):
+    """Whether the query contains `verbose`, and the Accept header."""
+
+    verbose: bool
+    accept: str
+
+
+#: Returns (status, content type, body) of a page.
+Page = Callable[[PageRequest], tuple[HTTPStatus, str, bytes]]
 
 
 class _Server(ThreadingHTTPServer):
@@ -133,7 +141,9 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
             return
         try:
-            status, content_type, content = page("verbose" in query)
+            status, content_type, content = page(
+                PageRequest("verbose" in query, self.headers.get("accept", ""))
+            )
         except Exception:
             log.exception("the page %s cannot be made", parts.path)
             self.send_error(HTTPStatus.INTERNAL_SERVER_ERROR)

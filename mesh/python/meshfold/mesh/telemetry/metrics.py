@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from prometheus_client import CollectorRegistry, generate_latest
+from meshfold.core.model.registry import DROP_REASONS, REJECT_REASONS
+from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric
+from prometheus_client.samples import Exemplar
 
-__all__ = ("CONTENT_TYPE", "render")
+__all__ = ("content_type", "render")
 
-CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 #: Maximum number of routes or members of a node with series of their own.
 SERIES_MAX: Final = 500
 OTHER: Final = "other"
@@ -23,11 +25,16 @@ OTHER: Final = "other"
 Row = tuple[Sequence[str], float]
 
 
-def render(vitals: Iterable[dict[str, Any]]) -> bytes:
-    """Return the metrics page for the given snapshots."""
+def content_type(accept: str) -> str:
+    """Return the type of what `render` returns for this Accept header."""
+    return choose_encoder(accept)[1]
+
+
+def render(vitals: Iterable[dict[str, Any]], accept: str = "") -> bytes:
+    """Return the metrics page: OpenMetrics with exemplars if the Accept header asks for it, else the text format of Prometheus."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(list(vitals)))
-    return generate_latest(registry)
+    return choose_encoder(accept)[0](registry)
 
 
 class _Collector:
@@ -59,6 +66,20 @@ def _filled(family: Any, rows: Iterable[Row]) -> Metric:
         family.add_metric(key, value)
     found: Metric = family
     return found
+
+
+def _from_zero(reasons: Iterable[str], counts: dict[str, int]) -> Iterable[tuple[str, int]]:
+    """Add the reasons that never occurred. Prometheus sees no increase in the first sample of a series."""
+    return (dict.fromkeys(reasons, 0) | counts).items()
+
+
+def _with_exemplars(family: Metric, nodes: list[dict[str, Any]]) -> Metric:
+    """Link the series of each route to the trace of one of its recent events."""
+    traces = {node["node"]: node["traces"] for node in nodes}
+    for place, sample in enumerate(family.samples):
+        if trace := traces[sample.labels["node"]].get(sample.labels["route"]):
+            family.samples[place] = sample._replace(exemplar=Exemplar({"trace_id": trace}, 1))
+    return family
 
 
 def _named(rows: Sequence[dict[str, Any]], key: str) -> dict[str, str]:
@@ -116,9 +137,8 @@ def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
         rows += (((node["node"], names[row["route"]], row["dir"]), row) for row in node["bridges"])
         queues += (((node["node"], names[row["route"]], row["kind"]), row) for row in node["queues"])
     labels = ("node", "route", "dir")
-    yield _counter(
-        "meshfold_route_messages", "Events moved.", labels, ((key, row["events"]) for key, row in rows)
-    )
+    moved = ((key, row["events"]) for key, row in rows)
+    yield _with_exemplars(_counter("meshfold_route_messages", "Events moved.", labels, moved), nodes)
     yield _counter(
         "meshfold_route_frames", "Frames moved.", labels, ((key, row["frames"]) for key, row in rows)
     )
@@ -150,7 +170,11 @@ def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
         "meshfold_route_dropped",
         "Events lost at the bridge, by reason.",
         (*labels, "reason"),
-        (((*key, reason), count) for key, row in rows for reason, count in row["dropped"].items()),
+        (
+            ((*key, reason), count)
+            for key, row in rows
+            for reason, count in _from_zero(DROP_REASONS, row["dropped"])
+        ),
     )
     yield _latencies(rows)
     kinds = ("node", "route", "kind")
@@ -164,7 +188,11 @@ def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
         "meshfold_queue_dropped",
         "Events lost at local queues, by reason.",
         (*kinds, "reason"),
-        (((*key, reason), count) for key, row in queues for reason, count in row["dropped"].items()),
+        (
+            ((*key, reason), count)
+            for key, row in queues
+            for reason, count in _from_zero(DROP_REASONS, row["dropped"])
+        ),
     )
 
 
@@ -198,7 +226,11 @@ def _refusal_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
         "meshfold_rejected",
         "Frames refused, by reason; they are no events.",
         ("node", "reason"),
-        (((n["node"], reason), count) for n in nodes for reason, count in n["rejected"].items()),
+        (
+            ((n["node"], reason), count)
+            for n in nodes
+            for reason, count in _from_zero(REJECT_REASONS, n["rejected"])
+        ),
     )
     yield _gauge(
         "meshfold_grant_expiry_timestamp_seconds",
@@ -219,6 +251,7 @@ def _mesh_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
     ages: list[Row] = []
     for node in nodes:
         names = _named(node["members"], "name")
+        members += (((node["node"], state), 0) for state in ("alive", "silent"))
         for member in node["members"]:
             members.append(((node["node"], "alive" if member["alive"] else "silent"), 1))
             if names[member["name"]] != OTHER:

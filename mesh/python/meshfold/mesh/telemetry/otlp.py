@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from meshfold.core import SpanRecord
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.telemetry.settings import TelemetrySettings
+from meshfold.mesh.telemetry.settings import GRPC, TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes, Value, describe
 
 __all__ = ("Exporter", "SpanFactory", "otlp_exporter", "require_exporter")
@@ -37,18 +37,19 @@ class Exporter(Protocol):
 
 
 class _Otlp:
-    def __init__(self, endpoint: str) -> None:
-        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+    def __init__(self, settings: TelemetrySettings) -> None:
         from opentelemetry.sdk.trace.export import SpanExportResult
 
-        self._exporter = OTLPSpanExporter(endpoint=endpoint)
+        package = "grpc" if settings.protocol == GRPC else "http"
+        module = importlib.import_module(f"opentelemetry.exporter.otlp.proto.{package}.trace_exporter")
+        self._exporter = module.OTLPSpanExporter(endpoint=settings.endpoint)
         self._success = SpanExportResult.SUCCESS
 
     def export(self, spans: Sequence[Any]) -> bool:
         return self._exporter.export(spans) is self._success
 
     def shutdown(self) -> None:
-        self._exporter.shutdown()  # type: ignore[no-untyped-call] # has no annotations
+        self._exporter.shutdown()
 
 
 def _missing(error: ImportError) -> ConfigError:
@@ -69,13 +70,13 @@ def require_exporter() -> None:
             raise _missing(error) from error
 
 
-def otlp_exporter(endpoint: str) -> Exporter:
-    """Create an OTLP/HTTP exporter.
+def otlp_exporter(settings: TelemetrySettings) -> Exporter:
+    """Create an OTLP exporter.
 
     :raises ConfigError: if OpenTelemetry is not installed, or one of its variables cannot be used
     """
     try:
-        return _Otlp(endpoint)
+        return _Otlp(settings)
     except ImportError as error:
         raise _missing(error) from error
     except (OSError, ValueError) as error:
@@ -87,9 +88,9 @@ def otlp_exporter(endpoint: str) -> Exporter:
 class SpanFactory:
     """Converts records of a node to `ReadableSpan` objects.
 
-    :param service: `service.name`
+    :param node: `service.instance.id`, and `service.name` unless the settings have one
     :param namespace: `service.namespace`, the name of the mesh
-    :param instance: `service.instance.id`, the incarnation
+    :param incarnation: `meshfold.incarnation`
     :raises ConfigError: if OpenTelemetry is not installed
     """
 
@@ -98,9 +99,9 @@ class SpanFactory:
         settings: TelemetrySettings,
         extra: SpanAttributes,
         *,
-        service: str,
+        node: str,
         namespace: str,
-        instance: str,
+        incarnation: str,
     ) -> None:
         try:
             from opentelemetry.sdk.resources import Resource
@@ -110,10 +111,11 @@ class SpanFactory:
         self._extra = extra
         attributes: dict[str, Value] = {
             "service.namespace": namespace,
-            "service.instance.id": instance,
+            "service.instance.id": node,
+            "meshfold.incarnation": incarnation,
             "host.name": socket.gethostname(),
             **settings.resource,
-            "service.name": settings.service or service,
+            "service.name": settings.service or node,
         }
         self._resource = Resource.create(attributes)
         self._scope = InstrumentationScope("meshfold")

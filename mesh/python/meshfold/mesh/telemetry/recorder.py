@@ -12,6 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from meshfold.core import Graph, SpanRecord, Tracing
@@ -28,6 +29,7 @@ KEPT_RECORDS: Final = 8192
 #: Maximum number of records waiting for an export. Beyond it they stay in the ring buffer, which drops the oldest.
 WAITING_MAX: Final = 8192
 TAKE_RECORDS: Final = 1024
+EXEMPLAR_RECORDS: Final = 512
 #: Maximum number of refusals recorded as spans in a second. More are only counted.
 DENIALS_PER_S: Final = 20
 #: How long `close` waits for the last export, and then for its cancellation.
@@ -47,7 +49,7 @@ class Recorder:
         *,
         node: str,
         mesh: str,
-        exporter: Callable[[str], Exporter] = otlp_exporter,
+        exporter: Callable[[TelemetrySettings], Exporter] = otlp_exporter,
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._graph = graph
@@ -87,11 +89,11 @@ class Recorder:
             self._factory = SpanFactory(
                 self._settings,
                 self.attributes,
-                service=node,
+                node=node,
                 namespace=mesh,
-                instance=self._graph.incarnation.hex(),
+                incarnation=self._graph.incarnation.hex(),
             )
-            self._exporter = self._make_exporter(self._settings.endpoint)
+            self._exporter = self._make_exporter(self._settings)
         settings = self._settings
         self._tracing.start(settings.ratio, settings.roots_per_s, settings.spans_per_s)
         self._thread = threading.Thread(target=self._run, name=f"meshfold-spans-{node}", daemon=True)
@@ -186,6 +188,12 @@ class Recorder:
         self._take()
         with self._lock:
             return list(self._kept)
+
+    def recent_traces(self) -> dict[str, str]:
+        """Return the id of the newest trace of each route among the last `EXEMPLAR_RECORDS` records."""
+        with self._lock:
+            recent = list(islice(reversed(self._kept), EXEMPLAR_RECORDS))
+        return {one.route: one.trace.hex() for one in reversed(recent) if one.event}
 
     def counters(self) -> dict[str, int]:
         """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and `dropped` (buffer full)."""

@@ -23,6 +23,8 @@ SPANS_PER_S: Final = 2000
 INTERVAL_S: Final = 0.1
 BATCH_SPANS: Final = 512
 ATTRIBUTES_MAX: Final = 128
+HTTP: Final = "http/protobuf"
+GRPC: Final = "grpc"
 
 _ENDPOINTS: Final = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 _PROTOCOLS: Final = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
@@ -37,6 +39,8 @@ class TelemetrySettings:
     on: bool = False
     #: URL to which spans are posted; None: they are only kept for the `trace` query
     endpoint: str | None = None
+    #: `http/protobuf` or `grpc`
+    protocol: str = HTTP
     #: sampling ratio of the traces that begin here, 0 to 1
     ratio: float = 1.0
     #: maximum number of traces begun here in a second; None: no limit
@@ -66,6 +70,7 @@ class TelemetrySettings:
         return cls(
             on=endpoint is not None,
             endpoint=endpoint,
+            protocol=_protocol(environ) if endpoint else HTTP,
             ratio=ratio,
             roots_per_s=roots_per_s,
             service=environ.get("OTEL_SERVICE_NAME") or None,
@@ -80,7 +85,7 @@ class TelemetrySettings:
         :param option: where the URL was given, for the error
         :raises ConfigError: if it is not a URL
         """
-        return replace(self, on=True, endpoint=_url(base, option).rstrip("/") + "/v1/traces")
+        return replace(self, on=True, protocol=HTTP, endpoint=_url(base, option).rstrip("/") + "/v1/traces")
 
 
 def _refused(variable: str, value: str, allowed: str) -> ConfigError:
@@ -104,15 +109,17 @@ def _endpoint(environ: Mapping[str, str]) -> str | None:
     traces, base = (environ.get(name, "").strip() for name in _ENDPOINTS)
     if not traces and not base:
         return None
+    path = "" if _protocol(environ) == GRPC else "/v1/traces"
+    return _url(traces, _ENDPOINTS[0]) if traces else _url(base, _ENDPOINTS[1]).rstrip("/") + path
+
+
+def _protocol(environ: Mapping[str, str]) -> str:
     for name in _PROTOCOLS:
-        protocol = environ.get(name, "").strip()
-        if protocol and protocol != "http/protobuf":
-            raise _refused(name, protocol, "http/protobuf, the one there is; receivers take it on port 4318")
-        if protocol:
-            break
-    if traces:
-        return _url(traces, _ENDPOINTS[0])
-    return _url(base, _ENDPOINTS[1]).rstrip("/") + "/v1/traces"
+        if protocol := environ.get(name, "").strip():
+            if protocol not in (HTTP, GRPC):
+                raise _refused(name, protocol, f"{HTTP} (usually port 4318) or {GRPC} (usually port 4317)")
+            return protocol
+    return HTTP
 
 
 def _sampler(environ: Mapping[str, str]) -> tuple[float, int | None]:

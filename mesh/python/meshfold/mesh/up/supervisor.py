@@ -58,6 +58,7 @@ def exporting_to(otlp: str) -> dict[str, str]:
     require_exporter()
     return {
         "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT": endpoint,
+        "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf",
         "OTEL_TRACES_EXPORTER": "otlp",
         "OTEL_SDK_DISABLED": "false",
     }

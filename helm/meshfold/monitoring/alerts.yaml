@@ -11,12 +11,12 @@ groups:
           summary: "{{ $labels.node }} has no working connection to the broker"
           description: Its own heartbeats do not come back. Check the NATS server, then run `meshfold doctor`.
       - alert: MeshfoldNoLeader
-        expr: sum by (group) (meshfold_consensus_is_leader) == 0
+        expr: sum by (group) (meshfold_consensus_is_leader{group="control"}) == 0 or absent(meshfold_consensus_is_leader{group="control"})
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.group }} has no leader"
-          description: Granted routes continue for a minute. Grants, keys and elections cannot change. Check that a majority of the voters runs.
+          description: Granted routes continue for the grace period. Grants, keys and elections cannot change. Check that a majority of the voters runs.
       - alert: MeshfoldBridgeFailed
         expr: meshfold_bridge_state{state="failed"} == 1
         labels: {severity: warning}
@@ -30,8 +30,13 @@ groups:
         annotations:
           summary: "events of {{ $labels.route }} are stuck at {{ $labels.node }}"
           description: No event has left for {{ $value | humanizeDuration }}.
+      # `unless` finds losses that happened before the first scrape.
       - alert: MeshfoldLosesEvents
-        expr: increase(meshfold_route_dropped_total[10m]) > 0 or increase(meshfold_queue_dropped_total[10m]) > 0
+        expr: >-
+          increase(meshfold_route_dropped_total[10m]) > 0
+          or (meshfold_route_dropped_total > 0 unless meshfold_route_dropped_total offset 10m)
+          or increase(meshfold_queue_dropped_total[10m]) > 0
+          or (meshfold_queue_dropped_total > 0 unless meshfold_queue_dropped_total offset 10m)
         labels: {severity: warning}
         annotations:
           summary: "events of {{ $labels.route }} are lost at {{ $labels.node }} ({{ $labels.reason }})"
@@ -43,7 +48,7 @@ groups:
         annotations:
           summary: "{{ $labels.kind }}s of {{ $labels.route }} at {{ $labels.node }} are behind"
       - alert: MeshfoldRejectsFrames
-        expr: increase(meshfold_rejected_total[10m]) > 0
+        expr: increase(meshfold_rejected_total[10m]) > 0 or (meshfold_rejected_total > 0 unless meshfold_rejected_total offset 10m)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} refuses frames ({{ $labels.reason }})"
@@ -53,13 +58,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a grant of {{ $labels.node }} expires within a day"
+      - alert: MeshfoldCredentialExpires
+        expr: meshfold_credential_expiry_timestamp_seconds - time() < 7 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "a credential at {{ $labels.node }} expires within a week ({{ $labels.kind }})"
+          description: Run `meshfold renew` for an issuer, and `meshfold invite` for a join token. An identity is renewed when a voter answers.
       - alert: MeshfoldMemberSilent
         expr: meshfold_members{state="silent"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} gets no heartbeats from {{ $value }} members"
-          description: Restart them, or remove them with `meshfold node rm`.
+          description: Restart them, or retire them with `meshfold node retire`.
       - alert: MeshfoldLosesSpans
         expr: increase(meshfold_telemetry_spans_total{result=~"failed|dropped"}[10m]) > 0
         for: 10m
