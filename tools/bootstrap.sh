@@ -44,9 +44,11 @@ fi
 
 python=$(find_python)
 if command -v uv >/dev/null && uv --version >/dev/null 2>&1; then
-    echo "bootstrap: uv sync (the first build of the Rust engine takes a minute or two)"
+    echo "bootstrap: installing with uv (the first build of the Rust engine takes a minute or two)"
+    [[ -x .venv/bin/python ]] || uv venv --quiet --clear --python "$python" .venv
+    uv pip install --quiet --python .venv --require-hashes -r requirements/dev.txt
     # Always rebuild the engine here: uv compares file times, which can go back when another commit is checked out.
-    uv sync --quiet --python "$python" --reinstall-package meshfold-native
+    PATH="$PWD/.venv/bin:$PATH" uv pip install --quiet --python .venv --no-deps --no-build-isolation --reinstall -e ./native -e .
 else
     echo "bootstrap: uv was not found, installing with venv and pip"
     if [[ ! -x .venv/bin/pip ]]; then
