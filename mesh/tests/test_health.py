@@ -49,6 +49,7 @@ WELL: dict[str, Any] = {
     "connected": True,
     "grants": 2,
     "grants_expire_ms": 5000,
+    "expires_ms": {"identity": 9000},
     "echo_age_s": 0.4,
     "members": [{"name": "edge", "alive": True, "age_s": 0.2}],
     "bridges": [BRIDGE],

@@ -238,6 +238,12 @@ def _refusal_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
         ("node",),
         (((n["node"],), n["grants_expire_ms"] / 1000) for n in nodes if n["grants_expire_ms"] is not None),
     )
+    yield _gauge(
+        "meshfold_credential_expiry_timestamp_seconds",
+        "When the first credential of a kind expires, Unix time.",
+        ("node", "kind"),
+        (((n["node"], kind), at_ms / 1000) for n in nodes for kind, at_ms in n["expires_ms"].items()),
+    )
     yield _counter(
         "meshfold_grant_denials",
         "Actions refused for lack of a grant, here or to others.",
