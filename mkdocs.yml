@@ -10,20 +10,9 @@ theme:
     - content.code.copy
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [core/python, security/python, consensus/python, mesh/python, native/python]
-          options:
-            docstring_style: sphinx
-            show_root_heading: true
-            show_source: false
-            members_order: source
-            show_if_no_docstring: false
-            separate_signature: true
-            show_signature_annotations: true
 markdown_extensions:
   - admonition
+  - md_in_html
   - tables
   - toc:
       permalink: true

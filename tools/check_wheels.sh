@@ -28,5 +28,7 @@ pin = f"meshfold-native=={versions['meshfold']}"
 assert pin in (metadata.requires("meshfold") or []), f"the release wheel does not pin {pin}"
 PY
 "$place/venv/bin/meshfold" version
-"$place/venv/bin/meshfold" up --for 5s --json >"$place/up.json"
+"$place/venv/bin/meshfold" up --ui --for 5s --json >"$place/up.json"
 "$place/venv/bin/python" "$root/tools/check_up.py" --short "$place/up.json"
+"$place/venv/bin/meshfold" new app
+(cd app && "$place/venv/bin/python" -m unittest)

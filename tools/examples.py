@@ -1,4 +1,4 @@
-"""Generate the tables of examples in README.md and examples/README.md, or check them.
+"""Generate the table of examples in examples/README.md, or check it.
 
 python tools/examples.py          write the tables
 python tools/examples.py --check  exit with 1 if a table is outdated
@@ -20,7 +20,7 @@ BEGIN, END = "<!-- examples: written by tools/examples.py -->", "<!-- examples e
 #: The files that can contain the description. The first one that exists is used.
 MAIN = ("main.py", "read.py", "run.sh")
 #: Document -> path from the document to the examples.
-DOCUMENTS = {ROOT / "README.md": "examples/", FOLDER / "README.md": ""}
+DOCUMENTS = {FOLDER / "README.md": ""}
 
 
 def head(path: Path) -> str:

@@ -29,7 +29,7 @@ EXPORT = (
 #: File name -> options of `uv export` that select its dependencies.
 LISTS: dict[str, tuple[str, ...]] = {
     "dev.txt": ("--all-extras", "--all-groups"),
-    "run.txt": ("--extra=server", "--extra=otel", "--no-dev"),
+    "run.txt": ("--extra=server", "--extra=otel", "--extra=ui", "--no-dev"),
     "build.txt": ("--only-group", "build"),
 }
 HEADS = {

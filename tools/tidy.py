@@ -23,7 +23,7 @@ FUNCTION_LINES_MAX = 70
 #: Files that may be longer than FILE_LINES_MAX, with the reason.
 LONG_FILES = {"Cargo.lock": "written by cargo"}
 #: Generated files and licences. Their length and their words are not checked.
-GENERATED = ("Cargo.lock", "LICENSE", "requirements/")
+GENERATED = ("Cargo.lock", "LICENSE", "requirements/", "docs/reference/api/", "docs/reference/commands.md")
 TEXT_SUFFIXES = {
     ".py",
     ".pyi",

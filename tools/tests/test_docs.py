@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import inspect
+import os
 import re
 import shutil
 import subprocess
@@ -22,6 +24,8 @@ from types import CodeType, ModuleType
 from typing import Any
 
 import pytest
+from meshfold.mesh.broker import find_server
+from meshfold.mesh.local import LocalMesh
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FENCE = re.compile(
@@ -100,10 +104,40 @@ def identify(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-@pytest.mark.parametrize("path", with_blocks("python"), ids=identify)
+def needs(path: Path) -> str:
+    """Return what a document says that its code needs."""
+    return " ".join(re.findall(r"^<!-- needs: (.*) -->$", path.read_text("utf-8"), re.MULTILINE))
+
+
+@contextlib.contextmanager
+def plain_server() -> Iterator[str]:
+    """Run a NATS server without logins, and yield its URL."""
+    with subprocess.Popen(
+        (find_server(), "-a", "127.0.0.1", "-p", "-1"), stderr=subprocess.PIPE, text=True
+    ) as server:
+        try:
+            yield "nats://" + next(
+                line.split()[-1] for line in server.stderr or () if "client connections on" in line
+            )
+        finally:
+            server.kill()
+
+
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param(path, marks=pytest.mark.slow if needs(path) else ()) for path in with_blocks("python")],
+    ids=identify,
+)
 def test_document_runs(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    run(path.read_text("utf-8"), identify(path))
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    with contextlib.ExitStack() as stack:
+        if "meshfold up" in needs(path):
+            stack.enter_context(stack.enter_context(LocalMesh(tmp_path / "mesh")).node("hub"))
+        if "nats-server" in needs(path):
+            monkeypatch.setenv("BROKER_URL", stack.enter_context(plain_server()))
+        run(path.read_text("utf-8"), identify(path))
 
 
 @pytest.mark.parametrize("path", with_blocks("py"), ids=identify)
@@ -139,8 +173,6 @@ def test_top_level_await_runs_in_one_loop() -> None:
 def test_the_manual_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs", tmp_path / "docs")
     config = (ROOT / "mkdocs.yml").read_text("utf-8").replace("site_dir: target/site", "site_dir: site")
-    for room in ("core", "security", "consensus", "mesh", "native"):
-        config = config.replace(f"{room}/python", str(ROOT / room / "python"))
     (tmp_path / "mkdocs.yml").write_text(config, "utf-8")
     done = subprocess.run(
         (Path(sys.executable).parent / "zensical", "build", "--clean"),
@@ -160,3 +192,4 @@ def test_the_manual_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> N
         assert not loaded, f"{page.name} loads {loaded}"
     api = (tmp_path / "site/reference/api/core/index.html").read_text("utf-8")
     assert "publish_many" in api
+    assert "run_control_loop" in (tmp_path / "site/search.json").read_text("utf-8")

@@ -41,7 +41,7 @@ from meshfold.core.kernel.failures import failures
 from meshfold.core.kernel.replay import Replayed, replay
 from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.clocks import SystemClock
-from meshfold.core.model.event import Event
+from meshfold.core.model.event import Event, EventsByKey
 from meshfold.core.model.policy import overflow_rule
 from meshfold.core.model.route import Route
 
@@ -163,7 +163,7 @@ class Kernel(GraphBase, Closing):
         >>> {key: event.value for key, event in graph.latest_by_key(celsius).items()}
         {'south': 24.0, 'north': 21.0}
         """
-        return {event.key: event for event in newest(self, r)}
+        return EventsByKey((event.key, event) for event in newest(self, r))
 
     def replay(self, r: Route[T], *, since: int = 1, until: int | None = None) -> Replayed[T]:
         """Return the retained events of a route, oldest first, and the ranges of numbers that are missing.

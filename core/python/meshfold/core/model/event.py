@@ -6,9 +6,25 @@ from typing import Any, TypeVar
 
 from meshfold._native import Event
 
-__all__ = ("Event", "event_document")
+__all__ = ("Event", "EventsByKey", "event_document")
 
 T = TypeVar("T")
+
+
+class EventsByKey(dict[str | None, Event[T]]):
+    """A dictionary of events that notebooks show as a table."""
+
+    def _repr_html_(self) -> str:
+        return _html(*self.values())
+
+
+def _html(*events: Event[Any]) -> str:
+    from meshfold.core.model.display import events_table
+
+    return events_table(events)
+
+
+Event._repr_html_ = _html  # type: ignore[attr-defined]  # only notebooks look for it
 
 
 def event_document(event: Event[Any]) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from meshfold._native import (
     edges,
     install_operator,
     load_operator,
+    newest,
     notes,
     operators,
     save_operator,
@@ -94,6 +95,21 @@ class Operator(Edge):
         """The sum of the counters of all its inputs. All zero after it is closed."""
         inputs = [row for row in edges(self._graph) if row.operator == self._edge]
         return sum_counters([row.counters for row in inputs])
+
+    def _repr_html_(self) -> str:
+        """Show the stages and the latest results in a notebook."""
+        from meshfold.core.model.display import events_table, table
+
+        try:
+            info = self.describe()
+        except WiringError:
+            return "a closed operator"
+        caption = (
+            f"{info.name}: {info.emitted} emitted, {sum(info.dropped.values())} dropped, {info.failed} failed"
+        )
+        rows = [(stage.kind, stage.config, stage.gauges) for stage in info.stages]
+        results = "" if info.sink is None else events_table(newest(self._graph, info.sink))
+        return table(caption, ("stage", "settings", "now"), rows, len(rows)) + results
 
     def begin(self) -> None:
         """Emit the values that need no input event, such as those of `start_with`, now."""

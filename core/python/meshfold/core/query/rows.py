@@ -287,3 +287,15 @@ class Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def done(self) -> bool:
         """Whether this is the last page."""
         return self.next is None
+
+    def _repr_html_(self) -> str | None:
+        """Show a table for each kind of row in a notebook."""
+        from meshfold.core.model.display import table
+
+        kinds: dict[type[msgspec.Struct], list[tuple[Any, ...]]] = {}
+        for row in self.rows:
+            kinds.setdefault(type(row), []).append(msgspec.structs.astuple(row))
+        tables = [
+            table(kind.__name__, kind.__struct_fields__, rows, len(rows)) for kind, rows in kinds.items()
+        ]
+        return "".join(tables) + ("" if self.done else "<p>More pages follow.</p>") or None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,6 +17,7 @@ from meshfold.mesh.cli import (
     keys,
     leader,
     members,
+    new,
     nodes,
     query,
     recover,
@@ -23,10 +25,12 @@ from meshfold.mesh.cli import (
     status,
     top,
     trace,
+    ui,
 )
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.audit import log
 from meshfold.mesh.cli.completion import completion, prepare
+from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
 from meshfold.mesh.cli.options import AsJson, Call, LogFormat, LogLevel, on_mesh
 from meshfold.mesh.cli.support import (
@@ -66,6 +70,8 @@ app.command()(completion)
 nodes.register(members.node_app)
 app.command()(leader.leader)
 app.command()(recover.recover)
+app.add_typer(new.app, name="new")
+app.command()(ui.ui)
 app.command()(top.top)
 app.command()(status.status)
 app.command()(trace.trace)
@@ -95,6 +101,7 @@ def up(
         str | None,
         typer.Option("--health-listen", help="address of health and metrics, such as 127.0.0.1:8080"),
     ] = None,
+    with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
 ) -> None:
     """Run a whole sealed mesh on this machine.
 
@@ -126,6 +133,7 @@ def up(
             show=show if live else None,
             otlp=otlp,
             health_listen=health_listen,
+            beside=partial(ui.console_of, listen_on(ui.ANY_PORT)) if with_ui else None,
         )
         return await supervisor.run()
 

@@ -29,7 +29,7 @@ from meshfold.mesh.cli.monitor import monitor_check, server_info
 from meshfold.mesh.cli.options import Call
 from meshfold.mesh.telemetry import TelemetrySettings, require_exporter
 
-__all__ = ("exporter_check", "run_checks", "spans_check")
+__all__ = ("DISK_BYTES_MIN", "exporter_check", "run_checks", "spans_check")
 
 #: Timeout for connecting to the receiver of traces.
 EXPORTER_S = 2.0

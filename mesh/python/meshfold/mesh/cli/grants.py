@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from meshfold.mesh.context import Context
     from meshfold.security import Caveat
 
-__all__ = ("app",)
+__all__ = (
+    "app",
+    "revoke_grant",
+)
 
 app = typer.Typer(no_args_is_help=True, help="Capability grants.")
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
@@ -313,20 +316,24 @@ def revoke(
 
     Example: meshfold grant revoke $(meshfold grant ls --json | python -c "import json,sys; print(json.load(sys.stdin)['grants'][0]['id'])")
     """
+    call.emit(
+        call.run(lambda node: revoke_grant(node, grant_id)),
+        lambda found: [f"revoked; policy epoch {found['policy_epoch']}"],
+    )
 
-    async def work(node: Any) -> dict[str, Any]:
-        known = (await ask_voters(node, "grants"))["grants"]
-        found = [grant["id"] for grant in known if grant["id"].startswith(grant_id)]
-        if len(found) != 1:
-            raise ConfigError(
-                f"{grant_id!r} names {len(found)} grants", fix="`meshfold grant ls` lists them", item=grant_id
-            )
-        revoked = bytes.fromhex(found[0])
-        return await change_policy(
-            node, "grant_revoke", {"id": found[0]}, lambda _, policy: revoked in policy.revoked
+
+async def revoke_grant(node: Any, grant_id: str) -> dict[str, Any]:
+    """Revoke the grant whose id begins with `grant_id`. Raises as `change_policy`."""
+    known = (await ask_voters(node, "grants"))["grants"]
+    found = [grant["id"] for grant in known if grant["id"].startswith(grant_id)]
+    if len(found) != 1:
+        raise ConfigError(
+            f"{grant_id!r} names {len(found)} grants", fix="`meshfold grant ls` lists them", item=grant_id
         )
-
-    call.emit(call.run(work), lambda found: [f"revoked; policy epoch {found['policy_epoch']}"])
+    revoked = bytes.fromhex(found[0])
+    return await change_policy(
+        node, "grant_revoke", {"id": found[0]}, lambda _, policy: revoked in policy.revoked
+    )
 
 
 @app.command()

@@ -14,7 +14,7 @@ from meshfold.core.errors import ConfigError, EncodeError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 
-__all__ = ("app",)
+__all__ = ("app", "find_route")
 
 #: Schemas of a new route made by `route publish`. JSON has no bytes.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
@@ -43,7 +43,8 @@ async def _find(node: Any, text: str) -> dict[str, Any]:
     raise not_found(f"route {text}", catalog["silent"], "`meshfold route ls` lists them")
 
 
-async def _route(node: Any, text: str) -> Route[Any]:
+async def find_route(node: Any, text: str) -> Route[Any]:
+    """Return a route with the schema that its owner names."""
     row = await _find(node, text)
     return Route(Address.parse(row["address"]), Schema.from_descriptor(row["schema"]), row["secrecy"])
 
@@ -116,7 +117,7 @@ def watch(
     Address.parse(route)
 
     async def work(node: Any) -> None:
-        r = await _route(node, route)
+        r = await find_route(node, route)
         stream = node.graph.stream(r)
         node.read(r)
         seen = 0

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
+import textwrap
 from typing import Any
 
 import typer
@@ -20,7 +23,7 @@ def status(call: Call) -> None:
     Example: meshfold status
     """
     document = call.run(_status)
-    call.emit(document, _lines)
+    call.emit(document, _wrapped if sys.stdout.isatty() else _lines)
     control = next(group for group in document["groups"] if group["group"] == GROUP)
     holds = control["leader"] is not None and not document["problems"]
     raise typer.Exit(exit_code(document["silent"], holds=holds))
@@ -45,10 +48,19 @@ async def _status(node: Any) -> dict[str, Any]:
     }
 
 
+def _wrapped(document: dict[str, Any]) -> list[str]:
+    """Return the lines, broken between words at the width of the terminal."""
+    wrapper = textwrap.TextWrapper(
+        shutil.get_terminal_size().columns, subsequent_indent="  ", break_on_hyphens=False
+    )
+    return [part for line in _lines(document) for part in wrapper.wrap(line)]
+
+
 def _lines(document: dict[str, Any]) -> list[str]:
+    width = max([12, *(len(node["name"]) for node in document["nodes"])])
     return [
         f"mesh {document['mesh']}",
-        *(f"{node['name']:<12} {node['id']}  pid {node['pid']}" for node in document["nodes"]),
+        *(f"{node['name']:<{width}} {node['id']}  pid {node['pid']}" for node in document["nodes"]),
         *(_group(group) for group in document["groups"]),
         *(f"problem: {problem}" for problem in document["problems"]),
         *unanswered(document["silent"]),

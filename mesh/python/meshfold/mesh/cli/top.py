@@ -15,7 +15,7 @@ from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.cli.support import parse_duration
 
-__all__ = ("rows_of", "top")
+__all__ = ("rows_of", "screen_of", "top")
 
 Sort = Literal["rate", "lag", "dropped", "route"]
 #: Counters that are summed over the incarnations of a producer.
@@ -152,7 +152,7 @@ async def _live(watch: _Watch, every_s: float, for_s: float | None) -> None:
     end = None if for_s is None else time.monotonic() + for_s
     with Live(auto_refresh=False) as live:
         while end is None or time.monotonic() < end:
-            live.update(_table(await watch.sample()), refresh=True)
+            live.update(screen_of(await watch.sample()), refresh=True)
             await asyncio.sleep(every_s)
 
 
@@ -189,16 +189,27 @@ def _lines(document: dict[str, Any]) -> list[str]:
     ]
 
 
-def _table(document: dict[str, Any]) -> Any:
-    from rich.console import Group
-    from rich.table import Table
+def screen_of(document: dict[str, Any]) -> Any:
+    """Return the live view of a document."""
+    from meshfold.mesh.terminal import Column, Screen, reasons
     from rich.text import Text
 
-    table = Table(title="meshfold top", title_justify="left", expand=False)
-    for place, name in enumerate(_COLUMNS):
-        table.add_column(name, justify="left" if place < 2 else "right", no_wrap=True)
+    columns = (
+        Column("route", 0, 24, "left", "cyan"),
+        Column("reader", 2, 10, "left"),
+        Column("rate/s", 1),
+        Column("credit", 5),
+        Column("lag", 1),
+        Column("p99 ms", 3),
+        Column("dropped", 1),
+        Column("because", 4, 12, "left", "yellow"),
+    )
+    rows: list[tuple[str, ...]] = []
     for row in document["routes"]:
-        table.add_row(*(Text(cell) for cell in _cells(row)))
-    notes = [Text(line, style="yellow") for line in unanswered(document["silent"])]
+        *first, _, latency = _cells(row)
+        rows.append((*first, latency, str(sum(row["dropped"].values())), reasons(row["dropped"])))
     unexplained = document["unexplained"]
-    return Group(table, Text(f"{unexplained} unexplained", style="red" if unexplained else "green"), *notes)
+    notes = [Text(f"{unexplained} unexplained", style="red" if unexplained else "green")]
+    if silent := [one.partition(":")[0] for one in document["silent"]]:
+        notes.append(Text(f"no answer from {', '.join(silent)}", style="yellow"))
+    return Screen(columns, rows, notes)

@@ -12,7 +12,7 @@ from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.telemetry import merge
 
-__all__ = ("trace", "trace_query", "tree")
+__all__ = ("find_spans", "trace", "trace_query", "tree")
 
 
 def trace_query(text: str) -> dict[str, str]:
@@ -39,26 +39,27 @@ def trace(
     Example: meshfold trace hub/host/pressure
     """
     asked = trace_query(what)
-
-    async def work(node: Any) -> dict[str, Any]:
-        first = await ask_everyone(node, "trace", **asked)
-        # For a route, several nodes may answer with different events. Take the newest.
-        newest = max(
-            (one for one in first.answers.values() if one["spans"]),
-            key=lambda one: one["spans"][0]["start_ns"],
-            default=None,
-        )
-        if newest is None:
-            return {"trace_id": None, "event": None, "spans": [], "silent": list(first.silent)}
-        everyone = await ask_everyone(node, "trace", trace=newest["trace_id"])
-        merged = merge(newest["trace_id"], everyone.answers.values())
-        return {**merged, "event": newest["event"], "silent": list(everyone.silent)}
-
-    document = call.run(work)
+    document = call.run(lambda node: find_spans(node, asked))
     silent = document["silent"]
     nobody = f"no node {'that answered ' if silent else ''}remembers a trace of {what}"
     call.emit(document, lambda found: [*(tree(found) or [nobody]), *unanswered(silent)])
     raise typer.Exit(exit_code(silent, holds=bool(document["spans"])))
+
+
+async def find_spans(node: Any, asked: dict[str, str]) -> dict[str, Any]:
+    """Return the spans that all nodes have of a trace. `asked` is a result of `trace_query`."""
+    first = await ask_everyone(node, "trace", **asked)
+    # For a route, several nodes may answer with different events. Take the newest.
+    newest = max(
+        (one for one in first.answers.values() if one["spans"]),
+        key=lambda one: one["spans"][0]["start_ns"],
+        default=None,
+    )
+    if newest is None:
+        return {"trace_id": None, "event": None, "spans": [], "silent": list(first.silent)}
+    everyone = await ask_everyone(node, "trace", trace=newest["trace_id"])
+    merged = merge(newest["trace_id"], everyone.answers.values())
+    return {**merged, "event": newest["event"], "silent": list(everyone.silent)}
 
 
 def tree(document: dict[str, Any]) -> list[str]:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -57,6 +59,7 @@ class NodeHandlers:
         self._clock_check = clock_check
         self._voter = voter
         self._metrics = metrics
+        self._host = socket.gethostname()
         for command, handler in {
             "status": self.status,
             "catalog": self.catalog,
@@ -110,6 +113,9 @@ class NodeHandlers:
             "id": runtime.identity.tag.hex(),
             "incarnation": runtime.graph.incarnation.hex(),
             "pid": os.getpid(),
+            "host": self._host,
+            "site": runtime.subjects.site,
+            "disk": self._disk(),
             "now_ms": runtime.clock.now_ms(),
             "members": members,
             "groups": await control.groups() if control is not None else [],
@@ -118,6 +124,14 @@ class NodeHandlers:
             "transport": dict(runtime.transport.counters()),
             "spans": runtime.recorder.counters(),
         }
+
+    def _disk(self) -> dict[str, int] | None:
+        """Free and total bytes of the disk with this node's state. None if the folder cannot be reached."""
+        try:
+            usage = shutil.disk_usage(self._runtime.context.state_dir)
+        except OSError:
+            return None
+        return {"free": usage.free, "total": usage.total}
 
     def _problems(self) -> list[str]:
         runtime, control = self._runtime, self._voter.control
@@ -248,7 +262,8 @@ class NodeHandlers:
             answer = await self._requester.ask(identity, "why", args, WHY_ASK_S)
         except MeshfoldError:
             return None
-        return answer if answer.get("known") else None
+        # A producer that no longer retains the event still knows its route.
+        return answer if answer["known"] or answer["route"] else None
 
     async def trace(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `trace`: the recorded spans of a trace, named by its id, or the newest of an event or a route."""

@@ -27,7 +27,18 @@ class _Member(TypedDict):
     alive: bool
 
 
-class _Status(TypedDict):
+class _Disk(TypedDict):
+    free: int
+    total: int
+
+
+class _Machine(TypedDict, total=False):
+    host: str
+    site: str
+    disk: _Disk | None
+
+
+class _Status(_Machine):
     name: str
     id: str
     incarnation: str

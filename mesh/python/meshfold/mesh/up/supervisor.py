@@ -22,6 +22,7 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.apps.host_sampler import routes_of
 from meshfold.mesh.broker import server_version
+from meshfold.mesh.context import Context
 from meshfold.mesh.folders import state_folder
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
@@ -95,6 +96,7 @@ class Supervisor:
 
     :param say: prints a message
     :param show: updates the live view
+    :param beside: makes a service that runs while the mesh is ready
     """
 
     def __init__(
@@ -108,7 +110,9 @@ class Supervisor:
         show: Callable[[dict[str, Any]], None] | None,
         otlp: str | None = None,
         health_listen: str | None = None,
+        beside: Callable[[Context], contextlib.AbstractAsyncContextManager[None]] | None = None,
     ) -> None:
+        self._beside = beside
         self._health_listen = health_listen
         self._environment = dict(os.environ)
         if otlp is not None:
@@ -161,7 +165,8 @@ class Supervisor:
             assert self._mesh.context is not None
             async with Node.open("operator", context=self._mesh.context.path) as operator:
                 self._probes.operator = operator
-                await self._watch(operator)
+                async with self._beside(self._mesh.context) if self._beside else contextlib.nullcontext():
+                    await self._watch(operator)
                 document = await self._finish(operator)
                 self._probes.operator = None
             return int(self._failed or not holds(document)), document

@@ -1,67 +1,61 @@
-"""The live view of `up`, for a terminal and as SVG."""
+"""The live view of `up`."""
 
 from __future__ import annotations
 
-import io
 import re
-from typing import Any
+from typing import Any, Final
 
-from rich.console import Console, Group
-from rich.table import Table
+from meshfold.mesh.terminal import Column, Screen, reasons
 from rich.text import Text
 
-__all__ = ("render", "render_svg")
+__all__ = ("render",)
 
-#: Characters of a value that are shown.
-LATEST_CHARS = 30
-SVG_COLUMNS = 132
-_FONT_FACE = re.compile(r"@font-face \{.*?\}", re.DOTALL)
+_COLUMNS: Final = (
+    Column("route", 0, 24, "left", "cyan"),
+    Column("reader", 2, 8, "left"),
+    Column("rate/s", 1),
+    Column("delivered", 7),
+    Column("pending", 3),
+    Column("dropped", 1),
+    Column("because", 5, 12, "left", "yellow"),
+    Column("p50 ms", 8),
+    Column("p99 ms", 4),
+    Column("latest", 6, 12, "left"),
+)
+#: The last field of the demonstration's values, which the wire tap looks for. It may be cut anywhere.
+_MARK: Final = re.compile(r",( (m|ma|mar|mark( [0-9a-f]*)?)?)?$")
 
 
-def render(document: dict[str, Any]) -> Group:
-    """Return the view of a document of `up`."""
-    table = Table(title="meshfold up", title_justify="left", expand=False)
-    for name in ("route", "reader"):
-        table.add_column(name, no_wrap=True)
-    table.add_column("latest", no_wrap=True, overflow="ellipsis", width=LATEST_CHARS)
-    for name in ("rate/s", "delivered", "dropped", "pending", "p50 ms", "p99 ms"):
-        table.add_column(name, justify="right", no_wrap=True)
-    for row in document["routes"]:
-        dropped = ", ".join(f"{reason} {count}" for reason, count in row["dropped"].items()) or "0"
-        table.add_row(
-            row["route"],
-            row["reader"],
-            Text(row.get("latest", "")),
-            f"{row.get('rate_hz', 0):.1f}",
-            str(row["delivered"]),
-            Text(dropped, style="" if dropped == "0" else "yellow"),
-            str(row["pending"]),
-            f"{row['latency_ms'].get('p50', 0):.2f}",
-            f"{row['latency_ms'].get('p99', 0):.2f}",
-        )
-    leader, broker = document["leader"], document["broker"]
-    lines = [
-        Text(f"leader   {leader['node']} of {leader['group']}, term {leader['term']}"),
+def render(document: dict[str, Any]) -> Screen:
+    """Return the view of a document of `up`. Routes with losses come first."""
+    leader, broker, unexplained = document["leader"], document["broker"], document["unexplained"]
+    leads = f"{leader['node']} of {leader['group']}, term {leader['term']}" if leader["node"] else "unknown"
+    notes = [
+        Text(f"leader   {leads}"),
         Text(
-            f"broker   {broker['frames_seen']} frames seen, plaintext found {broker['plaintext_found']},"
-            f" control found {broker['control_found']}",
+            f"broker   {broker['frames_seen']} frames seen, {broker['plaintext_found']} encrypted values readable",
             style="red" if broker["plaintext_found"] else "green",
         ),
-        Text(
-            f"account  {document['unexplained']} unexplained",
-            style="red" if document["unexplained"] else "green",
+        Text(f"account  {unexplained} unexplained", style="red" if unexplained else "green"),
+        *(
+            Text(f"refused  {one['node']}: {one['action']} on {one['route']}", style="yellow")
+            for one in document["refused"][:3]
         ),
     ]
-    lines += [
-        Text(f"refused  {refusal['error']}", style="yellow", no_wrap=True, overflow="ellipsis")
-        for refusal in document["refused"][:3]
-    ]
-    return Group(table, *lines)
+    rows = sorted(document["routes"], key=lambda row: not row["dropped"])
+    return Screen(_COLUMNS, [_cells(row) for row in rows], notes)
 
 
-def render_svg(document: dict[str, Any]) -> str:
-    """Return the view as SVG."""
-    console = Console(record=True, width=SVG_COLUMNS, file=io.StringIO(), force_terminal=True)
-    console.print(render(document))
-    # The template would load fonts from the network.
-    return _FONT_FACE.sub("", console.export_svg(title="meshfold up"))
+def _cells(row: dict[str, Any]) -> tuple[str, ...]:
+    latency = row["latency_ms"]
+    return (
+        row["route"],
+        row["reader"],
+        f"{row['rate_hz']:.1f}",
+        str(row["delivered"]),
+        str(row["pending"]),
+        str(sum(row["dropped"].values())),
+        reasons(row["dropped"]),
+        *(f"{latency[name]:.1f}" if name in latency else "-" for name in ("p50", "p99")),
+        _MARK.sub("", row.get("latest", "")),
+    )

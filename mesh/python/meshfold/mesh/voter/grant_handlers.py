@@ -363,5 +363,4 @@ class GrantHandlers:
 
 
 def _capability(capability: Capability) -> dict[str, Any]:
-    actions = str(capability.actions).replace("Action.", "")
-    return {"actions": actions, "pattern": capability.pattern}
+    return {"actions": capability.actions.name or "", "pattern": capability.pattern}

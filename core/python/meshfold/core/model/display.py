@@ -1,0 +1,50 @@
+"""HTML tables for notebooks. All text is escaped: values may come from other nodes."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Collection, Iterable
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import Any, Final
+
+from meshfold._native import Event
+from meshfold.core.errors import MeshfoldError
+
+__all__ = ("events_table", "table")
+
+ROWS_MAX: Final = 50
+CELL_CHARS_MAX: Final = 200
+
+
+def table(caption: str, head: Iterable[str], rows: Iterable[Iterable[object]], count: int) -> str:
+    """Return a table with the first of `count` rows."""
+    more = f" (the first {ROWS_MAX} of {count})" if count > ROWS_MAX else ""
+    body = "".join(_row("td", row) for row in islice(rows, ROWS_MAX))
+    return f"<table><caption>{html.escape(caption)}{more}</caption><thead>{_row('th', head)}</thead><tbody>{body}</tbody></table>"
+
+
+def events_table(events: Collection[Event[Any]]) -> str:
+    """Return a table of events of one route."""
+    caption = next((event.route.text for event in events), "no events")
+    return table(caption, ("key", "value", "time (UTC)", "seq", "taints"), map(_cells, events), len(events))
+
+
+def _cells(event: Event[Any]) -> tuple[object, ...]:
+    try:
+        value = repr(event.value)
+    except MeshfoldError as error:
+        value = f"({error.what})"
+    time = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=event.time // 1000)
+    return event.key, value, f"{time:%Y-%m-%d %H:%M:%S.%f}", event.seq, ", ".join(event.taints)
+
+
+def _row(tag: str, cells: Iterable[object]) -> str:
+    return "<tr>" + "".join(f"<{tag}>{html.escape(_text(cell))}</{tag}>" for cell in cells) + "</tr>"
+
+
+def _text(cell: object) -> str:
+    if isinstance(cell, dict):
+        cell = ", ".join(f"{name} {value}" for name, value in cell.items() if value is not None)
+    text = "" if cell is None else str(cell)
+    return text if len(text) <= CELL_CHARS_MAX else text[:CELL_CHARS_MAX] + "…"

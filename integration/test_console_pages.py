@@ -1,0 +1,128 @@
+"""The web console in a real browser, on a real mesh."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+from meshfold.core import Schema, route
+from meshfold.mesh.cli.console.listener import listen_on
+from meshfold.mesh.cli.console.server import serve
+from playwright.async_api import Browser, Page, expect
+from sample_plant import Plant, celsius, running_plant
+from screenshots import CHROMIUM, WAIT_MS, chromium, visit
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.skipif(CHROMIUM is None and not os.environ.get("CI"), reason="needs Chromium"),
+]
+FAINT_TEXTS = Path(__file__).with_name("console_contrast.js").read_text()
+SHOWS = {
+    "map": "leads line-7",
+    "routes": "plaintext",
+    "route": "middle",
+    "why": celsius.text,
+    "networks": "3 queued",
+    "access": "panel may not OWN",
+    "health": "gateway-2",
+}
+expect.set_options(timeout=WAIT_MS)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def plant(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Plant]:
+    async with running_plant(tmp_path_factory.mktemp("plant")) as running:
+        yield running
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[Browser]:
+    async with chromium() as running:
+        yield running
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(browser: Browser, plant: Plant) -> AsyncIterator[Page]:
+    """A page that is logged in. It must not log anything, or ask another server."""
+    complaints: list[object] = []
+    urls: list[str] = []
+    async with await browser.new_page() as opened:
+        opened.set_default_timeout(WAIT_MS)
+        opened.on("console", lambda message: complaints.append(message.text))
+        opened.on("pageerror", lambda error: complaints.append(error))
+        opened.on("request", lambda request: urls.append(request.url))
+        await visit(opened, plant.links[-1])
+        yield opened
+    assert not complaints
+    assert all(url.startswith(plant.links[0].partition("#")[0]) for url in urls)
+
+
+async def test_every_view_has_a_url_and_is_readable_at_every_width_and_theme(
+    page: Page, plant: Plant
+) -> None:
+    for view, url in (await plant.pages()).items():
+        await visit(page, url)
+        await expect(page.locator("main")).to_contain_text(SHOWS[view])
+        for width, theme in ((375, "dark"), (1024, "light"), (2560, "dark")):
+            await page.set_viewport_size({"width": width, "height": 800})
+            await page.emulate_media(color_scheme=theme)
+            assert await page.evaluate("document.documentElement.scrollWidth") <= width, view
+            assert await page.evaluate(FAINT_TEXTS) == [], (view, theme)
+    await page.locator("h1").evaluate("title => title.style.color = '#444'")
+    assert await page.evaluate(FAINT_TEXTS) == ["Map"]
+
+
+async def choose(page: Page, selector: str) -> None:
+    """Press Tab until an element has the focus, then Enter."""
+    await page.locator(selector).first.wait_for()
+    for _ in range(60):
+        await page.keyboard.press("Tab")
+        if await page.locator(f"{selector}:focus-visible").count():
+            return await page.keyboard.press("Enter")
+    raise AssertionError(f"the keyboard does not reach {selector}")
+
+
+async def test_the_keyboard_leads_from_the_map_to_the_causes_of_a_value(page: Page) -> None:
+    await choose(page, ".bar button")
+    await choose(page, "a[href='#/routes/panel']")
+    await choose(page, "a[href='#/route/panel/thermal/too-hot']")
+    await choose(page, "a[href^='#/why/']")
+    await expect(page.locator(".tree")).to_contain_text(celsius.text)
+    await page.reload()
+    await expect(page.locator("h1")).to_have_text("Why")
+    await expect(page.locator("html")).to_have_css("color-scheme", "dark")
+
+
+async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page: Page, plant: Plant) -> None:
+    notes, base = route("guest", "log", "notes", schema=Schema.str()), page.url.partition("#")[0]
+    async with plant.mesh.node("guest") as guest:
+        await guest.share(notes).ready(60)
+        await visit(page, f"{base}#/route/{notes.text}")
+        for text in ("<img src=x onerror=alert(1)>", "second"):
+            guest.graph.publish(notes, text, key=text)
+            await expect(page.locator("main")).to_contain_text(text)
+        assert await page.locator("main img").count() == 0
+    await visit(page, f"{base}#/access/guest")
+    page.once("dialog", lambda dialog: dialog.accept())
+    await page.get_by_role("button", name="Revoke").first.click()
+    await expect(page.locator("main")).to_contain_text("revoked")
+
+
+async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_figures(
+    browser: Browser, plant: Plant
+) -> None:
+    async with await browser.new_page() as first, await browser.new_page() as second:
+        async with (
+            plant.mesh.node("viewer") as node,
+            serve(node, listen_on("127.0.0.1:0"), lambda _: None) as link,
+        ):
+            await visit(first, link)
+            await expect(first.locator(".who")).to_contain_text("read-only")
+            await visit(second, link)
+            await expect(second.locator("h1")).to_contain_text("locked")
+        await expect(first.get_by_role("alert")).to_contain_text("does not answer")
+        assert await first.locator(".figures").count() == 0

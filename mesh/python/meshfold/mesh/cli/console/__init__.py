@@ -1,0 +1,3 @@
+"""The web console of `meshfold ui`. The README of this folder explains its parts."""
+
+__all__ = ()

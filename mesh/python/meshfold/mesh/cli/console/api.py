@@ -1,0 +1,104 @@
+"""The HTTP interface: the files of the page for everybody, feeds and actions for sessions only.
+
+The session key travels in the Authorization header. A cookie would also be sent to every other server on this machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from meshfold.core.errors import GrantDenied, MeshfoldError
+from meshfold.mesh.cli.console.feeds import ACTIONS, Feed
+from meshfold.mesh.cli.console.logins import Logins
+from meshfold.mesh.node import Node
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+__all__ = ("HEADERS", "Api")
+
+STATIC: Final = Path(__file__).with_name("static")
+HEADERS: Final = (
+    (
+        "content-security-policy",
+        "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "no-referrer"),
+    ("cache-control", "no-store"),
+)
+
+
+class Api:
+    """The web application.
+
+    :param on_login: called when a link was used, and a new one exists
+    """
+
+    def __init__(
+        self, node: Node, feeds: dict[str, Feed], logins: Logins, on_login: Callable[[], None]
+    ) -> None:
+        self._node = node
+        self._feeds = feeds
+        self._logins = logins
+        self._on_login = on_login
+        self.app = Starlette(
+            routes=[
+                Route("/api/login", self._login, methods=["POST"]),
+                Route("/api/feeds/{name}", self._feed),
+                Route("/api/actions/{name}", self._act, methods=["POST"]),
+                Mount("/", StaticFiles(directory=STATIC, html=True)),
+            ]
+        )
+
+    async def _login(self, request: Request) -> Response:
+        key = self._logins.redeem(_bearer(request))
+        if key is None:
+            raise HTTPException(HTTPStatus.UNAUTHORIZED)
+        self._on_login()
+        return JSONResponse({"key": key})
+
+    def _admit(self, request: Request, known: dict[str, Any]) -> tuple[str, str]:
+        """Return the name and the subject of a request of a session."""
+        if not self._logins.knows(_bearer(request)):
+            raise HTTPException(HTTPStatus.UNAUTHORIZED)
+        if request.path_params["name"] not in known:
+            raise HTTPException(HTTPStatus.NOT_FOUND)
+        return request.path_params["name"], request.query_params.get("of", "")
+
+    async def _feed(self, request: Request) -> Response:
+        name, subject = self._admit(request, self._feeds)
+        return StreamingResponse(_changes(self._feeds[name](subject)), media_type="application/x-ndjson")
+
+    async def _act(self, request: Request) -> Response:
+        name, subject = self._admit(request, ACTIONS)
+        try:
+            return JSONResponse(await ACTIONS[name](self._node, subject))
+        except MeshfoldError as error:
+            status = HTTPStatus.FORBIDDEN if isinstance(error, GrantDenied) else HTTPStatus.CONFLICT
+            return JSONResponse({"error": str(error)}, status)
+
+
+def _bearer(request: Request) -> str:
+    return request.headers.get("authorization", "").removeprefix("Bearer ")
+
+
+async def _changes(documents: AsyncGenerator[dict[str, Any]]) -> AsyncGenerator[bytes]:
+    """Yield a line for each document, with the fields that changed or are gone. An error is the last line."""
+    sent: dict[str, Any] = {}
+    try:
+        async with contextlib.aclosing(documents):
+            async for document in documents:
+                changed = {key: part for key, part in document.items() if sent.get(key) is not part}
+                yield msgspec.json.encode({"set": changed, "gone": list(sent.keys() - document)}) + b"\n"
+                sent = document
+    except MeshfoldError as error:
+        yield msgspec.json.encode({"error": str(error)}) + b"\n"

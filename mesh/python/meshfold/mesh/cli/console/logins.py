@@ -1,0 +1,38 @@
+"""One-time links, and the sessions that browsers get for them."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections import deque
+from typing import Final
+
+__all__ = ("Logins",)
+
+#: One more login ends the oldest session.
+SESSIONS_MAX: Final = 64
+
+
+class Logins:
+    """Exchanges the token of the current link for a session key. Each token works once."""
+
+    def __init__(self) -> None:
+        self.token = secrets.token_urlsafe(18)
+        self._sessions: deque[bytes] = deque(maxlen=SESSIONS_MAX)
+
+    def redeem(self, token: str) -> str | None:
+        """Return a new session key and replace the token. Return None for any other token than the current one."""
+        if _digest(token) != _digest(self.token):
+            return None
+        self.token, key = secrets.token_urlsafe(18), secrets.token_urlsafe(32)
+        self._sessions.append(_digest(key))
+        return key
+
+    def knows(self, key: str) -> bool:
+        """Whether the key belongs to a session."""
+        return _digest(key) in self._sessions
+
+
+def _digest(secret: str) -> bytes:
+    """Secrets are compared by their digests, so that the time of a comparison says nothing about them."""
+    return hashlib.sha256(secret.encode()).digest()

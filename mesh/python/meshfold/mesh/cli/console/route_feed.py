@@ -1,0 +1,104 @@
+"""The values of a route. The console reads a route like any node, but only while a page shows it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncGenerator, Iterator
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+from meshfold.core import Action, Event, Route
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.cli.console.survey import STEP_S
+from meshfold.mesh.cli.routes import find_route
+from meshfold.mesh.node import Node
+
+__all__ = ("RouteFeed",)
+
+KEYS_MAX: Final = 100
+#: Events in one update. The chart of a faster route shows the newest, and says how many it left out.
+POINTS_MAX: Final = 200
+#: Events that are kept, so that their causes are still known when somebody asks.
+RETAINED_EVENTS: Final = 2000
+RETAINED_BYTES: Final = 4 * 1024 * 1024
+FIELDS_MAX: Final = 16
+VALUE_BYTES_MAX: Final = 16 * 1024
+TEXT_CHARS_MAX: Final = 400
+
+
+class RouteFeed:
+    """Reads routes for pages. Pages that show the same route share its bridge."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._pages: Counter[str] = Counter()
+
+    async def __call__(self, text: str) -> AsyncGenerator[dict[str, Any]]:
+        """Yield the latest value of each key, and the numbers in the events since the last update.
+
+        :raises GrantDenied: as soon as no grant opens the route
+        :raises ConfigError: if there is no such route
+        """
+        route = await find_route(self._node, text)
+        require, graph = self._node.session.runtime.require, self._node.graph
+        require(Action.PAYLOAD_OPEN, route)
+        graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
+        async with self._reading(route):
+            with graph.stream(route, capacity=POINTS_MAX) as stream:
+                while True:
+                    require(Action.PAYLOAD_OPEN, route)
+                    latest = graph.latest_by_key(route)
+                    yield {
+                        "keys": len(latest),
+                        "latest": [_row(event) for event in islice(reversed(latest.values()), KEYS_MAX)],
+                        "points": [_point(event) for event in stream.blocking(timeout=0)][-POINTS_MAX:],
+                        "skipped": sum(stream.counters.dropped.values()),
+                    }
+                    await asyncio.sleep(STEP_S)
+
+    @contextlib.asynccontextmanager
+    async def _reading(self, route: Route[Any]) -> AsyncGenerator[None]:
+        bridge = self._node.read(route)
+        self._pages[route.address] += 1
+        try:
+            yield
+        finally:
+            self._pages[route.address] -= 1
+            if not self._pages[route.address]:
+                del self._pages[route.address]
+                await asyncio.shield(bridge.close())
+
+
+def _value(event: Event[Any]) -> Any:
+    try:
+        size = len(event.payload or b"")
+        return event.route.schema.plain(event.value) if size <= VALUE_BYTES_MAX else f"({size} bytes)"
+    except MeshfoldError as error:
+        return f"({error.what})"
+
+
+def _row(event: Event[Any]) -> dict[str, Any]:
+    # As text, because a browser would round integers beyond 53 bits.
+    text = msgspec.json.format(msgspec.json.encode(_value(event)), indent=0).decode()
+    return {
+        "id": event.id,
+        "key": event.key,
+        "time_ms": event.time / 1e6,
+        "value": text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "…",
+        "taints": event.taints,
+    }
+
+
+def _point(event: Event[Any]) -> tuple[float, str | None, dict[str, float]]:
+    return event.time / 1e6, event.key, dict(islice(_numbers(_value(event), ""), FIELDS_MAX))
+
+
+def _numbers(value: Any, path: str) -> Iterator[tuple[str, float]]:
+    if isinstance(value, int | float):
+        yield path or "value", value
+    elif isinstance(value, dict):
+        for name, item in value.items():
+            yield from _numbers(item, f"{path}.{name}" if path else name)

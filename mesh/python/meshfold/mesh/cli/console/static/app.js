@@ -1,0 +1,69 @@
+// The frame of the page. The URL is #/VIEW/SUBJECT.
+import { html, render, useErrorBoundary } from "./vendor/preact.js";
+import { login, useFeed } from "./api.js";
+import { meshOf } from "./model.js";
+import { Head, Icon, badge, problem, prose, waiting } from "./parts.js";
+import { AccessView } from "./views/access.js";
+import { HealthView } from "./views/health.js";
+import { MapView } from "./views/map.js";
+import { NetworksView } from "./views/networks.js";
+import { RouteView } from "./views/route.js";
+import { RoutesView } from "./views/routes.js";
+import { WhyView } from "./views/why.js";
+
+const VIEWS = { map: MapView, routes: RoutesView, route: RouteView, why: WhyView, networks: NetworksView, access: AccessView, health: HealthView };
+const MENU = ["map", "routes", "why", "networks", "access", "health"];
+const LOCKED = "Open the newest link that `meshfold ui` printed. Each link works once.";
+const root = document.documentElement;
+const focusMain = () => document.querySelector("main").focus({ preventScroll: true });
+let visits = 0;
+
+function switchTheme() {
+  const dark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  root.dataset.theme = dark ? "light" : "dark";
+  localStorage.setItem("theme", root.dataset.theme);
+}
+
+function View({ view, subject, mesh }) {
+  const [error] = useErrorBoundary((error) => console.error(error));
+  if (error) return problem(`This view cannot show what the nodes answered: ${error}`);
+  return html`<${VIEWS[view]} mesh=${mesh} subject=${subject} />`;
+}
+
+function App({ view, subject }) {
+  const feed = useFeed("mesh");
+  if (feed.locked) return html`<main class="locked" tabindex="-1"><${Head} title="This console is locked" about=${prose(LOCKED)} /></main>`;
+  const mesh = feed.data?.mesh && meshOf(feed.data);
+  const item = (name) => html`
+    <a href="#/${name}" aria-current=${name.startsWith(view) ? "page" : undefined}>
+      <${Icon} name=${name} />${name[0].toUpperCase() + name.slice(1)}
+      ${name === "health" && mesh?.problems.length > 0 && badge(mesh.problems.length, "bad")}
+    </a>`;
+  return html`
+    <button class="skip" onClick=${focusMain}>Skip to the content</button>
+    <header class="bar">
+      <span class="brand"><img src="logo.svg" alt="" />Meshfold</span>
+      <nav aria-label="Views">${MENU.map(item)}</nav>
+      <span class="who">${mesh && `${mesh.user} in ${mesh.name}${mesh.administers ? "" : ", read-only"}`}</span>
+      <button aria-label="Switch between dark and light" onClick=${switchTheme}><${Icon} name="theme" /></button>
+    </header>
+    <main tabindex="-1">${mesh ? html`<${View} key=${visits} view=${view} subject=${subject} mesh=${mesh} />` : waiting(feed)}</main>`;
+}
+
+async function show() {
+  const [, name, ...rest] = location.hash.split("/");
+  let subject = new URLSearchParams(`of=${rest.join("/")}`).get("of");
+  if (name === "login") {
+    history.replaceState(null, "", "#/map");
+    await login(subject);
+    subject = "";
+  }
+  const view = Object.hasOwn(VIEWS, name) ? name : "map";
+  document.title = `${subject || view} · Meshfold`;
+  visits += 1;
+  render(html`<${App} key=${localStorage.getItem("key")} view=${view} subject=${subject} />`, document.getElementById("app"));
+}
+
+root.dataset.theme = localStorage.getItem("theme") ?? "";
+addEventListener("hashchange", () => show().then(focusMain));
+show();

@@ -1,0 +1,97 @@
+// Boxes in groups, with lines between them. The layout changes only when boxes or lines come or go.
+import { html, useMemo, useState } from "./vendor/preact.js";
+import { graphlib, layout } from "./vendor/dagre.js";
+import { clip } from "./format.js";
+import { ICONS } from "./parts.js";
+
+const [WIDTH, HEIGHT, LABEL_WIDTH, LABEL_HEIGHT] = [168, 54, 80, 22];
+/** Further lines are drawn directly and without a label: the layout would take seconds. */
+const ROUTED_MAX = 80;
+
+function arrange(boxes, lines) {
+  const graph = new graphlib.Graph({ compound: true });
+  graph.setGraph({ rankdir: "LR", nodesep: 34, edgesep: 16, ranksep: 48, marginx: 20, marginy: 24 });
+  for (const { id, group } of boxes) {
+    graph.setNode(`box ${id}`, { width: WIDTH, height: HEIGHT });
+    if (group) graph.setNode(`group ${group}`, {}).setParent(`box ${id}`, `group ${group}`);
+  }
+  for (const { from, to } of lines.slice(0, ROUTED_MAX)) {
+    graph.setEdge(`box ${from}`, `box ${to}`, { width: LABEL_WIDTH, height: LABEL_HEIGHT, labelpos: "c" });
+  }
+  layout(graph);
+  return graph;
+}
+
+/** A smooth curve near the points, from the first to the last. */
+function curve(points) {
+  const bends = points.slice(1, -1).map((at, place) => {
+    const next = points[place + 2];
+    return `Q${at.x},${at.y} ${(at.x + next.x) / 2},${(at.y + next.y) / 2}`;
+  });
+  return `M${points[0].x},${points[0].y}${bends.join("")}L${points.at(-1).x},${points.at(-1).y}`;
+}
+
+function drawLine(graph, line) {
+  const [from, to] = [graph.node(`box ${line.from}`), graph.node(`box ${line.to}`)];
+  const routed = graph.edge(`box ${line.from}`, `box ${line.to}`);
+  const between = routed?.points.slice(1, -1) ?? [];
+  const way = to.x >= from.x ? 1 : -1;
+  const port = (box, near, side) => ({ x: box.x + (side * WIDTH) / 2, y: box.y + Math.max(-18, Math.min(18, (near.y - box.y) / 4)) });
+  const [start, end] = [port(from, between[0] ?? to, way), port(to, between.at(-1) ?? from, -way)];
+  const shift = (point, by) => ({ x: point.x + way * by, y: point.y });
+  const clear = between.filter(({ x }) => Math.abs(x - start.x) > 30 && Math.abs(x - end.x) > 30);
+  return html`
+    <g class="line ${line.tone}" key="${line.from} ${line.to}">
+      <title>${line.about}</title>
+      <path class="wire" d=${curve([start, shift(start, 18), ...clear, shift(end, -26), shift(end, -8)])} stroke-width=${line.width} />
+      <path class="arrow" d="M${end.x},${end.y}l${-9 * way},-6v12z" />
+      ${routed && html`
+        <a href=${line.href} aria-label=${line.about} transform="translate(${routed.x - LABEL_WIDTH / 2} ${routed.y - LABEL_HEIGHT / 2})">
+          <rect width=${LABEL_WIDTH} height=${LABEL_HEIGHT} rx="11" />
+          ${line.icon && html`<path class="icon ${line.icon}" d=${ICONS[line.icon]} transform="translate(8 4) scale(.8)" />`}
+          <text x=${LABEL_WIDTH / 2 + (line.icon ? 7 : 0)} y="15">${line.label}</text>
+        </a>`}
+    </g>`;
+}
+
+function drawBox(graph, box) {
+  const { x, y } = graph.node(`box ${box.id}`);
+  return html`
+    <a class="box ${box.tone}" key=${box.id} href=${box.href} transform="translate(${x - WIDTH / 2} ${y - HEIGHT / 2})">
+      <title>${box.title}: ${box.detail}</title>
+      <rect width=${WIDTH} height=${HEIGHT} rx="10" />
+      <circle cx="17" cy="19" r="4" />
+      <text x="28" y="24" class="title">${clip(box.title, box.icon ? 14 : 16)}</text>
+      <text x="13" y="42">${clip(box.detail, 25)}</text>
+      ${box.icon && html`<path class="icon ${box.icon}" d=${ICONS[box.icon]} transform="translate(${WIDTH - 26} 10)" />`}
+    </a>`;
+}
+
+function drawGroup(graph, name) {
+  const { x, y, width, height } = graph.node(`group ${name}`);
+  return html`
+    <g class="group" transform="translate(${x - width / 2} ${y - height / 2 - 4})">
+      <rect width=${width} height=${height - 4} rx="14" /><text x="18" y="19">${clip(name, Math.floor(width / 8))}</text>
+    </g>`;
+}
+
+export function Diagram({ label, boxes, lines: wanted }) {
+  const [whole, setWhole] = useState(false);
+  const known = new Set(boxes.map((box) => box.id));
+  const lines = wanted.filter(({ from, to }) => known.has(from) && known.has(to));
+  const shape = JSON.stringify([boxes.map((box) => [box.id, box.group]), lines.map((line) => [line.from, line.to])]);
+  const graph = useMemo(() => arrange(boxes, lines), [shape]);
+  const { width, height } = graph.graph();
+  const style = whole ? { maxHeight: "72vh" } : { minWidth: `${width * 0.72}px`, maxWidth: `${width * 1.2}px` };
+  return html`
+    <div class="diagram">
+      <div class="scroll" tabindex="0">
+        <svg viewBox="0 0 ${width} ${height}" style=${style} role="group" aria-label=${label}>
+          ${[...new Set(boxes.map((box) => box.group))].filter(Boolean).map((name) => drawGroup(graph, name))}
+          ${lines.map((line) => drawLine(graph, line))}
+          ${boxes.map((box) => drawBox(graph, box))}
+        </svg>
+      </div>
+      <button aria-pressed=${whole} onClick=${() => setWhole(!whole)}>Fit</button>
+    </div>`;
+}

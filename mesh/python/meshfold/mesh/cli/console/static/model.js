@@ -1,0 +1,73 @@
+// Turns the answers of the nodes into nodes, routes, and links between nodes.
+import { sum } from "./format.js";
+
+const digests = new WeakMap();
+const NOTHING = { routes: [] };
+
+function entry(map, key, make) {
+  if (!map.has(key)) map.set(key, make());
+  return map.get(key);
+}
+
+/** What one node reads. An answer has a row for each run of each producer, and each row repeats the rate of the whole route. */
+function digest(reader, flow) {
+  const readings = [...Map.groupBy(flow.routes, (row) => row.route)].map(([route, rows]) => {
+    const dropped = new Map();
+    for (const [reason, number] of rows.flatMap((row) => Object.entries(row.dropped))) dropped.set(reason, (dropped.get(reason) ?? 0) + number);
+    return {
+      route,
+      reader,
+      producers: [...new Set(rows.filter((row) => !row.ended).map((row) => row.producer_name))],
+      rate: rows[0].rate_hz,
+      latency: rows[0].latency_ms,
+      dropped: Object.fromEntries(dropped),
+      lost: sum([...dropped.values()]),
+      delivered: sum(rows, (row) => row.delivered),
+      pending: sum(rows, (row) => row.pending),
+      unexplained: sum(rows, (row) => Math.abs(row.unexplained)),
+    };
+  });
+  const links = new Map();
+  for (const reading of readings) {
+    for (const from of reading.producers) {
+      const link = entry(links, from, () => ({ from, to: reader, rate: 0, pending: 0, routes: new Set() }));
+      link.rate += reading.rate / reading.producers.length;
+      link.pending += reading.pending / reading.producers.length;
+      link.routes.add(reading.route);
+    }
+  }
+  return { readings, links: [...links.values()] };
+}
+
+export function meshOf(parts) {
+  const { mesh } = parts;
+  const nodes = mesh.nodes.map((name) => {
+    const flow = parts[`flow/${name}`] ?? NOTHING;
+    return {
+      name,
+      status: parts[`status/${name}`],
+      shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
+      silent: mesh.silent.includes(name),
+      voter: mesh.voters.includes(name),
+      leads: mesh.groups.filter((group) => group.leader === name).map((group) => group.group),
+      ...entry(digests, flow, () => digest(name, flow)),
+    };
+  });
+  return { ...mesh, nodes };
+}
+
+export function routesOf(mesh) {
+  const routes = new Map();
+  const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [] }));
+  for (const node of mesh.nodes) {
+    for (const { route, schema, secrecy } of node.shares) Object.assign(at(route), { schema, secrecy }).owners.push(node.name);
+    for (const reading of node.readings) at(reading.route).readings.push(reading);
+  }
+  return routes;
+}
+
+/** How bad a backlog is, by the seconds that it takes to deliver it. */
+export function backlogTone({ pending, rate }) {
+  if (pending <= Math.max(1, rate)) return "good";
+  return pending <= 10 * Math.max(1, rate) ? "warn" : "bad";
+}

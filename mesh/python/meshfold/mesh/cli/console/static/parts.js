@@ -1,0 +1,80 @@
+// The elements that all views are made of.
+import { html, useState } from "./vendor/preact.js";
+import { act } from "./api.js";
+import { count, href } from "./format.js";
+
+const PAGE_ROWS = 50;
+export const ICONS = {
+  map: "M1.5 6h4v4h-4zM10.5 2h4v4h-4zM10.5 10h4v4h-4zM5.5 8H8m2.5-4H8v8h2.5",
+  routes: "M2 5h11m-3-3 3 3-3 3M2 11h6m2 0h1m2 0h1",
+  why: "M3 2v10h5M3 6h5m2-1.5h4v3h-4zM10 10.5h4v3h-4z",
+  access: "M3.5 7h9v7h-9zM5.5 7V4.5a2.5 2.5 0 0 1 5 0V7",
+  open: "M3.5 7h9v7h-9zM5.5 7V4a2.5 2.5 0 0 1 5-.5",
+  health: "M1 8h3l2-5 4 10 2-5h3",
+  networks: "M5 3h6v10H5zM1 6h4m-4 4h4m6-2h4",
+  leader: "M3 13 2 5l3.5 3L8 3l2.5 5L14 5l-1 8z",
+  theme: "M13.5 9.5A6 6 0 1 1 6.5 2.5a5 5 0 0 0 7 7z",
+};
+
+export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
+export const badge = (text, tone = "") => html`<span class="badge ${tone}">${text}</span>`;
+export const routeLink = (name) => html`<a class="name" href=${href("route", name)}>${name}</a>`;
+/** A message in which `this` is a command. */
+export const prose = (text) => text.split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
+export const note = (text) => html`<p class="note">${prose(text)}</p>`;
+export const problem = (text) => html`<p class="problem" role="alert">${prose(text)}</p>`;
+export const waiting = (feed) => (feed.error ? problem(feed.error) : html`<p class="note" aria-busy="true">Asking the mesh…</p>`);
+export const unanswered = (silent = []) => silent.map((one) => problem(`No answer from ${one}`));
+export const secrecy = (kind) => kind && (kind === "none" ? badge("plaintext", "warn") : badge("encrypted", "good"));
+
+export function reasons(counts = {}) {
+  const found = Object.entries(counts).filter(([, number]) => number);
+  return found.length ? found.map(([reason, number]) => badge(`${reason} ${count(number)}`, "warn")) : "0";
+}
+
+export const Head = ({ title, about, children }) => html`
+  <header class="head"><div><h1>${title}</h1><p>${about}</p></div>${children}</header>`;
+
+export const Card = ({ title, aside, children }) => html`
+  <section class="card"><header><h2>${title}</h2>${aside}</header>${children}</section>`;
+
+export const Figures = ({ items }) => html`
+  <dl class="figures">${items.map(([name, value, tone]) => html`<div><dt>${name}</dt><dd class=${tone || ""}>${value}</dd></div>`)}</dl>`;
+
+/** A search field whose text is part of the URL. Returns the field, and a test for rows. */
+export function useFilter(view, first, label) {
+  const [text, setText] = useState(first);
+  const change = ({ target }) => {
+    setText(target.value);
+    history.replaceState(null, "", href(view, target.value));
+  };
+  const words = text.toLowerCase().split(" ");
+  return [
+    html`<input type="search" aria-label=${label} placeholder=${label} value=${text} onInput=${change} />`,
+    (...texts) => !text || words.every((word) => texts.join(" ").toLowerCase().includes(word)),
+  ];
+}
+
+/** Each column is [title, function of the row, class]. */
+export function Table({ columns, rows, empty, id }) {
+  const [most, setMost] = useState(PAGE_ROWS);
+  if (!rows.length) return note(empty);
+  const line = (row) => html`<tr key=${id?.(row)}>${columns.map(([, cell, kind]) => html`<td class=${kind}>${cell(row)}</td>`)}</tr>`;
+  return html`
+    <div class="scroll" tabindex="0"><table>
+      <thead><tr>${columns.map(([title, , kind]) => html`<th scope="col" class=${kind}>${title}</th>`)}</tr></thead>
+      <tbody>${rows.slice(0, most).map(line)}</tbody>
+    </table></div>
+    ${rows.length > most && html`<p class="note">${most} of ${count(rows.length)} <button onClick=${() => setMost(most * 2)}>Show more</button></p>`}`;
+}
+
+/** A button that changes the mesh, after a question. */
+export function Action({ name, subject, question, children }) {
+  const [state, setState] = useState({});
+  const click = async () => {
+    if (!confirm(question)) return;
+    setState({ busy: true });
+    setState({ error: await act(name, subject) });
+  };
+  return html`<button disabled=${state.busy} onClick=${click}>${children}</button>${state.error && problem(state.error)}`;
+}

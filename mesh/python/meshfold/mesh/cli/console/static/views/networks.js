@@ -1,0 +1,72 @@
+// The actors of one node, and what waits on their connections. An actor is an operator, and a port is the route NETWORK/ACTOR/PORT.
+import { html } from "../vendor/preact.js";
+import { useFeed } from "../api.js";
+import { Diagram } from "../diagram.js";
+import { count, href, short, sum } from "../format.js";
+import { Card, Head, Table, note, reasons, waiting } from "../parts.js";
+
+const actorOf = (port) => port.split("/").slice(0, 2).join("/");
+const gauge = (operator, name) => sum(operator.stages, (stage) => stage.gauges[name] ?? 0);
+const name = (text) => html`<span class="name">${text}</span>`;
+const CONNECTIONS = [
+  ["From", (one) => name(one.source)],
+  ["To", (one) => name(one.sink)],
+  ["Queued", (one) => count(one.queued), "number"],
+  ["Lost", (one) => reasons(one.dropped), "number"],
+];
+const OPERATORS = [
+  ["Name", (operator) => name(operator.name)],
+  ["Kind", (operator) => (operator.label === "actor" ? "actor" : operator.stages.map((stage) => stage.kind).join(", "))],
+  ["Failed", (operator) => count(operator.failed), "number"],
+  ["Dropped", (operator) => reasons(operator.dropped), "number"],
+];
+
+/** Events wait in the connection's own queue, if it has one, and at the input that it ends in. */
+function connection(link, edges) {
+  const [source, sink] = [link.source, link.target].map((end) => end.replace("route:", ""));
+  const own = edges.filter((edge) => (edge.route === source && edge.name.includes(`-> ${sink}`)) || (edge.route === sink && edge.kind === "actor"));
+  const dropped = {};
+  for (const [reason, number] of own.flatMap((edge) => Object.entries(edge.dropped))) dropped[reason] = (dropped[reason] ?? 0) + number;
+  return { source, sink, dropped, queued: sum(own, (edge) => edge.pending) };
+}
+
+function box(id, actor) {
+  const [group, title] = id.split("/");
+  if (!actor) return { id, group, title: title ?? id, detail: "not an actor of this node", tone: "plain" };
+  const stopped = gauge(actor, "stopped");
+  return { id, group, title, detail: `${stopped ? "stopped" : "runs"} · ${short(actor.failed)} failed`, tone: stopped ? "bad" : actor.failed ? "warn" : "good" };
+}
+
+function line(connections) {
+  const [from, to, queued] = [actorOf(connections[0].source), actorOf(connections[0].sink), sum(connections, (one) => one.queued)];
+  return { from, to, width: 2, label: `${short(queued)} queued`, tone: queued ? "warn" : "good", about: `${from} to ${to}: ${queued} queued` };
+}
+
+function Networks({ node }) {
+  const feed = useFeed("graph", node);
+  if (!feed.data) return waiting(feed);
+  const { OperatorRow: operators = [], LinkRow: links = [], EdgeRow: edges = [] } = Object.groupBy(feed.data.rows, (row) => row.row);
+  const actors = new Map(operators.filter((one) => one.label === "actor").map((one) => [one.inputs.length ? actorOf(one.inputs[0]) : one.name, one]));
+  const connections = links.filter((link) => link.kind === "connect").map((link) => connection(link, edges));
+  const lines = [...Map.groupBy(connections, (one) => `${actorOf(one.source)} ${actorOf(one.sink)}`).values()].map(line);
+  const boxes = [...new Set([...actors.keys(), ...lines.flatMap(({ from, to }) => [from, to])])].map((id) => box(id, actors.get(id)));
+  return html`
+    <${Card} title="Actors on ${node}">
+      ${actors.size ? html`<${Diagram} label="Actors on ${node}" boxes=${boxes} lines=${lines} />` : note("This node runs no actor that you may see.")}
+      ${feed.data.cut && note("The graph is too large to be shown in full. `meshfold query topology` has all of it.")}
+    <//>
+    <div class="pair">
+      <${Card} title="Connections"><${Table} columns=${CONNECTIONS} rows=${connections} empty="None." /><//>
+      <${Card} title="Actors and other operators"><${Table} columns=${OPERATORS} rows=${operators} empty="None." /><//>
+    </div>`;
+}
+
+export function NetworksView({ mesh, subject }) {
+  const node = subject || mesh.nodes[0].name;
+  return html`
+    <${Head} title="Networks" about="The actors of a node, and what is queued on each connection." />
+    <nav class="tabs" aria-label="Nodes">
+      ${mesh.nodes.map(({ name }) => html`<a href=${href("networks", name)} aria-current=${name === node ? "page" : undefined}>${name}</a>`)}
+    </nav>
+    <${Networks} key=${node} node=${node} />`;
+}

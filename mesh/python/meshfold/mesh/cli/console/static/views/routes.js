@@ -1,0 +1,27 @@
+// The list of all shared routes.
+import { html } from "../vendor/preact.js";
+import { clip, count, plural, rate, sum } from "../format.js";
+import { routesOf } from "../model.js";
+import { Card, Head, Table, routeLink, secrecy, useFilter } from "../parts.js";
+
+const readers = (route) => route.readings.map((reading) => reading.reader);
+const COLUMNS = [
+  ["Route", (route) => routeLink(route.name)],
+  ["Rate", (route) => (route.readings.length ? rate(Math.max(...route.readings.map((reading) => reading.rate))) : "–"), "number"],
+  ["Waiting", (route) => count(sum(route.readings, (reading) => reading.pending)), "number"],
+  ["Lost", (route) => count(sum(route.readings, (reading) => reading.lost)), "number"],
+  ["Shared by", (route) => route.owners.join(", ") || "–"],
+  ["Delivered to", (route) => clip(readers(route).join(", "), 48) || "–"],
+  ["Payload", (route) => secrecy(route.secrecy)],
+];
+
+export function RoutesView({ mesh, subject }) {
+  const [field, fits] = useFilter("routes", subject, "Filter by route or node");
+  const rows = [...routesOf(mesh).values()].filter((route) => fits(route.name, route.owners, readers(route)));
+  rows.sort((a, b) => (a.name < b.name ? -1 : 1));
+  return html`
+    <${Head} title="Routes" about="The shared routes that your grants let you see.">${field}<//>
+    <${Card} title=${plural(rows.length, "route")}>
+      <${Table} columns=${COLUMNS} rows=${rows} id=${(route) => route.name} empty=${"A route appears here after `node.share(route)`."} />
+    <//>`;
+}

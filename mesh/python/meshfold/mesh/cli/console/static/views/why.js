@@ -1,0 +1,63 @@
+// The causes of an event as a tree, and its trace.
+import { html } from "../vendor/preact.js";
+import { useFeed } from "../api.js";
+import { clock, duration, href, plural } from "../format.js";
+import { Card, Head, Table, badge, note, routeLink, unanswered, waiting } from "../parts.js";
+
+const CAUSES_OPEN = 4;
+const FORGOTTEN = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`.";
+const complete = (event) => event.known && event.causes.every(complete);
+
+function cause(event) {
+  const rest = event.causes.slice(CAUSES_OPEN);
+  return html`
+    <li>
+      <div class="event">
+        ${event.route ? routeLink(event.route) : "An unknown or hidden event"}
+        ${event.node && badge(event.node, "good")}
+        ${event.operator && html`<span>by ${event.operator}</span>`}
+        ${event.taints?.map((taint) => badge(taint))}
+        ${!event.known && badge("causes unknown", "warn")}
+        ${event.cut && badge("has more causes", "warn")}
+        <a class="when" href=${href("why", event.event)}>${event.time ? clock(event.time / 1e6) : "open"}</a>
+      </div>
+      <ul>
+        ${event.causes.slice(0, CAUSES_OPEN).map(cause)}
+        ${rest.length > 0 && html`<li><details><summary>${plural(rest.length, "more cause")}</summary><ul>${rest.map(cause)}</ul></details></li>`}
+      </ul>
+    </li>`;
+}
+
+function Trace({ spans, silent }) {
+  const begin = Math.min(...spans.map((span) => span.start_ns));
+  const share = (ns) => `${(100 * ns) / (Math.max(...spans.map((span) => span.end_ns)) - begin || 1)}%`;
+  const bar = (span) => html`<div class="span" style=${{ marginLeft: share(span.start_ns - begin), width: share(span.end_ns - span.start_ns) }} />`;
+  const columns = [
+    ["Node", (span) => span.service],
+    ["Span", (span) => [span.name, span.error && badge(span.error, "bad")]],
+    ["Start", (span) => duration((span.start_ns - begin) / 1e6), "number"],
+    ["Timeline", bar, "wide"],
+  ];
+  return html`<${Table} columns=${columns} rows=${spans} empty="The event was not sampled, or its spans are no longer kept." />${unanswered(silent)}`;
+}
+
+function Causes({ event }) {
+  const feed = useFeed("why", event);
+  if (!feed.data) return waiting(feed);
+  const { tree, trace } = feed.data;
+  return html`
+    <${Card} title="Causes"><ul class="tree">${cause(tree)}</ul>${!complete(tree) && note(FORGOTTEN)}${unanswered(tree.silent)}<//>
+    <${Card} title="Trace" aside=${trace?.trace_id && html`<code>${trace.trace_id}</code>`}>${trace ? html`<${Trace} ...${trace} />` : waiting(feed)}<//>`;
+}
+
+export function WhyView({ subject }) {
+  const submit = (event) => {
+    event.preventDefault();
+    location.hash = href("why", event.target.elements.event.value.trim());
+  };
+  return html`
+    <${Head} title="Why" about="The events that caused an event, on all machines.">
+      <form onSubmit=${submit}><input name="event" aria-label="Event id" placeholder="Event id" defaultValue=${subject} /><button>Explain</button></form>
+    <//>
+    ${subject ? html`<${Causes} event=${subject} />` : html`<${Card} title="Causes">${note("Paste an `event.id`, or open a route and choose “Why?” beside a value.")}<//>`}`;
+}

@@ -1,0 +1,152 @@
+"""The server of the web console, with a real mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import sys
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any
+
+import httpx
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import ConfigError
+from meshfold.mesh import Node
+from meshfold.mesh.cli.console.api import STATIC
+from meshfold.mesh.cli.console.listener import listen_on
+from meshfold.mesh.cli.console.server import serve
+from meshfold.mesh.cli.voters import ask_voters
+from meshfold.mesh.local import LocalMesh
+from waiting import WAIT_S, until
+
+counts, secret = (route("hub", "line", name, schema=Schema.int()) for name in ("counts", "secret"))
+Document = dict[str, Any]
+
+
+def bearer(link: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {link.rpartition('/')[2]}"}
+
+
+@contextlib.asynccontextmanager
+async def console(mesh: LocalMesh, name: str) -> AsyncGenerator[tuple[httpx.AsyncClient, Node, list[str]]]:
+    """Yield a client that is logged in, the node of the console, and its links."""
+    assert mesh.context is not None
+    links: list[str] = []
+    async with (
+        Node(name, mesh.context, quiet=True) as node,
+        serve(node, listen_on("127.0.0.1:0"), links.append) as link,
+        httpx.AsyncClient(base_url=link.partition("#")[0], trust_env=False, timeout=WAIT_S) as client,
+    ):
+        links.append(link)
+        client.headers.update(bearer((await client.post("api/login", headers=bearer(link))).json()["key"]))
+        yield client, node, links
+
+
+@contextlib.asynccontextmanager
+async def feed(
+    client: httpx.AsyncClient, name: str, of: str = ""
+) -> AsyncGenerator[Callable[[Callable[[Document], object]], Awaitable[Document]]]:
+    """Yield a function that reads the feed until its document meets a condition."""
+    document: Document = {}
+
+    async def reaches(condition: Callable[[Document], object]) -> Document:
+        async for text in lines:
+            line = json.loads(text)
+            document.update(line.get("set", line))
+            for key in line.get("gone", ()):
+                del document[key]
+            if condition(document):
+                return document
+        raise AssertionError(f"the feed ended with {document}")
+
+    async with (
+        asyncio.timeout(WAIT_S),
+        client.stream("GET", f"api/feeds/{name}", params={"of": of}) as answer,
+    ):
+        lines = answer.aiter_lines()
+        yield reaches
+
+
+async def test_a_console_link_works_once_and_nothing_works_without_it(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), console(mesh, "operator") as (client, _, (used, fresh)):
+        assert (await client.post("api/login", headers=bearer(used))).status_code == 401
+        for wrong in (bearer(used), bearer(fresh), {"authorization": ""}):
+            assert (await client.get("api/feeds/mesh", headers=wrong)).status_code == 401
+            assert (await client.post("api/actions/revoke", headers=wrong)).status_code == 401
+        assert (await client.post("api/login", headers=bearer(fresh))).status_code == 200
+        assert (await client.get("%2e%2e/api.py")).status_code == 404
+        assert "default-src 'self'" in (await client.get("")).headers["content-security-policy"]
+
+
+async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, console(mesh, "operator") as (admin, operator, _):
+        for one in (counts, secret):
+            await hub.share(one).ready(WAIT_S)
+            hub.graph.publish(one, 2**60 + 1)
+        async with mesh.node("outsider"):
+            words = f"-m meshfold.mesh grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
+            assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
+        (grant,) = (
+            one for one in (await ask_voters(operator, "grants"))["grants"] if one["subject"] == "outsider"
+        )
+        assert grant["capabilities"][0]["actions"] == "META_READ|PAYLOAD_OPEN"
+        async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as survey:
+            seen = await survey(lambda found: {"mesh", "catalog/hub"} <= found.keys())
+            assert counts.text in str(seen) and secret.text not in str(seen)
+            assert not seen["mesh"]["administers"]
+            async with feed(client, "route", secret.text) as values:
+                assert list(await values(bool)) == ["error"]
+            revoke = f"api/actions/revoke?of={grant['id']}"
+            assert (await client.post(revoke)).status_code == 403
+            hub.graph.publish(counts, 2**60 + 1)
+            async with feed(client, "route", counts.text) as values:
+                assert (await values(lambda found: found["latest"]))["latest"][0]["value"] == str(2**60 + 1)
+                assert (await admin.post(revoke)).status_code == 200
+                await values(lambda found: "error" in found)
+
+
+async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, console(mesh, "operator") as (client, node, _):
+        await hub.share(counts).ready(WAIT_S)
+
+        async def visit(number: int) -> None:
+            hub.graph.publish(counts, number)
+            async with feed(client, "route", counts.text) as values:
+                await values(lambda found: [row["value"] for row in found["latest"]] == [str(number)])
+                bridge = node.read(counts)
+            await until(lambda: bridge.state == "closed")
+
+        await visit(1)
+        await visit(2)
+
+
+async def test_why_names_the_route_of_an_event_that_is_no_longer_retained(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
+        first = hub.graph.publish(counts, 0)
+        hub.graph.publish_many(counts, list(range(100)))
+        async with feed(client, "why", first.id) as causes:
+            tree = (await causes(lambda found: "trace" in found))["tree"]
+        assert (tree["known"], tree["route"]) == (False, counts.text)
+
+
+async def test_the_answers_of_a_node_that_left_are_removed(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), console(mesh, "operator") as (client, _, _), feed(client, "mesh") as survey:
+        async with mesh.node("job"):
+            await survey(lambda found: {"mesh", "status/job"} <= found.keys())
+        seen = await survey(lambda found: found["mesh"]["nodes"] == ["hub"])
+        assert "status/job" not in seen and "job" not in str(seen["mesh"]["problems"])
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0", "7400", "127.0.0.1:x", "127.0.0.1:70000"])
+def test_the_console_listens_only_on_loopback(address: str) -> None:
+    with pytest.raises(ConfigError):
+        listen_on(address)
+
+
+def test_the_libraries_of_the_page_are_unchanged() -> None:
+    table = (STATIC / "vendor/README.md").read_text()
+    digests = [hashlib.sha256(path.read_bytes()).hexdigest() for path in STATIC.glob("vendor/*.js")]
+    assert digests and all(digest in table for digest in digests)

@@ -1,0 +1,47 @@
+"""The live views of `up` and `top` on small and large terminals."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from meshfold.mesh.cli.top import screen_of
+from meshfold.mesh.up import render
+from rich.console import Console
+
+ROW = {
+    "route": "edge/host/" + "long-" * 12,
+    "reader": "hub",
+    "rate_hz": 12345.6,
+    "delivered": 987654321,
+    "dropped": {"link_loss": 600, "overflow_oldest": 68},
+    "pending": 4242,
+    "lag": 4242,
+    "credit": 77,
+    "latency_ms": {"p50": 1.5, "p99": 31.5},
+    "latest": "percent 3\x1b[2J, mark 7d21b2a1",
+}
+DOCUMENT = {
+    "routes": [ROW] * 100,
+    "unexplained": 9,
+    "silent": ["edge: no answer"],
+    "leader": {"node": "hub", "group": "control", "term": 1},
+    "broker": {"frames_seen": 5, "plaintext_found": 0},
+    "refused": [{"node": "outsider", "action": "META_READ", "route": "edge/host/cpu"}] * 5,
+}
+
+
+@pytest.mark.parametrize("view", [render, screen_of])
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (120, 40), (200, 50)])
+def test_a_view_fits_and_keeps_what_matters(view: Callable[..., Any], width: int, height: int) -> None:
+    out = io.StringIO()
+    Console(file=out, width=width, height=height, force_terminal=False).print(view(DOCUMENT))
+    text = out.getvalue()
+    lines = text.splitlines()
+    assert len(lines) < height and "…" not in lines[0]
+    assert all(part in lines[2] for part in ("edge/host/", "hub", "12345.6", "668", "4242", "31.5"))
+    assert "9 unexplained" in text and "more rows" in text
+    assert "7d21" not in text and "\x1b" not in text
+    assert width < 200 or (str(ROW["route"]) in text and "overflow_oldest 68" in text)

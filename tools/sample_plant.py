@@ -1,0 +1,134 @@
+"""A small plant for the screenshots and the browser tests: real nodes with simulated sensors, all in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+import os
+import random
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from pathlib import Path
+from unittest import mock
+
+from meshfold.core import Schema, key, mean, route, value
+from meshfold.core.actors import Network, actor
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import GrantDenied
+from meshfold.mesh import Node
+from meshfold.mesh.cli.console.listener import listen_on
+from meshfold.mesh.cli.console.server import serve
+from meshfold.mesh.local import LocalMesh
+
+#: The machine that each node pretends to run on.
+HOSTS = {
+    "hub": "control-room",
+    "kiln-7": "gateway-1",
+    "press-1": "gateway-1",
+    "weather": "gateway-2",
+    "monitor": "line-server",
+    "archive": "line-server",
+    "panel": "control-room",
+}
+celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float("Celsius"))
+load = route("press-1", "hydraulics", "load", schema=Schema.float("kN"))
+wind = route("weather", "roof", "wind", schema=Schema.float(), secrecy="none")
+means = route("monitor", "thermal", "mean", schema=Schema.float("Celsius"))
+alarm = route("panel", "thermal", "too-hot", schema=Schema.bool())
+READS = {"monitor": (celsius, load), "archive": (load, wind), "panel": (means,), "hub": (means,)}
+
+
+@dataclass
+class Plant:
+    """The running plant. The last of `links` opens the console of its operator."""
+
+    mesh: LocalMesh
+    nodes: dict[str, Node]
+    links: list[str]
+
+    async def pages(self) -> dict[str, str]:
+        """Return the URL of each view."""
+        with self.nodes["panel"].graph.stream(alarm) as alarms:
+            event = await anext(alarms)
+        base = self.links[0].partition("login/")[0]
+        subjects = {"why": event.id, "route": celsius.text, "networks": "archive"}
+        views = ("why", "route", "routes", "networks", "access", "health", "map")
+        return {view: f"{base}{view}/{subjects.get(view, '')}" for view in views}
+
+
+@contextlib.asynccontextmanager
+async def running_plant(folder: Path) -> AsyncGenerator[Plant]:
+    """Run the plant and its console, with their state in a folder."""
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(mock.patch.dict(os.environ, MESHFOLD_CONTEXTS=str(folder / "contexts")))
+        plant = Plant(stack.enter_context(LocalMesh(folder / "state", name="plant")), {}, [])
+        for name, host in HOSTS.items():
+            with mock.patch("socket.gethostname", return_value=host):
+                plant.nodes[name] = await stack.enter_async_context(plant.mesh.node(name))
+        wire(plant.nodes)
+        pair_parts(stack.enter_context(Network(plant.nodes["archive"].graph, "quality")))
+        jobs = [asyncio.create_task(work(plant.nodes)) for work in (measure, lead)]
+        stack.push_async_callback(end_jobs, jobs)
+        assert plant.mesh.context is not None
+        operator = await stack.enter_async_context(Node("operator", plant.mesh.context, quiet=True))
+        console = serve(operator, listen_on("127.0.0.1:0"), plant.links.append)
+        plant.links.append(await stack.enter_async_context(console))
+        yield plant
+
+
+def wire(nodes: dict[str, Node]) -> None:
+    """Share and read the routes, and try one thing without a grant."""
+    for shared in (celsius, load, wind, means, alarm):
+        nodes[shared.addr.owner].share(shared)
+        nodes[shared.addr.owner].graph.flow.retain(shared, history=10_000)
+    for name, routes in READS.items():
+        for one in routes:
+            nodes[name].read(one)
+    windows = (
+        nodes["monitor"].graph.pipe(celsius).window(width=500_000_000, aggregate=mean(), partition_by=key)
+    )
+    windows.into(means, name="mean")
+    nodes["panel"].graph.pipe(means).map(value > 900).into(alarm, name="limit")
+    with contextlib.suppress(GrantDenied):
+        nodes["panel"].share(load)
+
+
+def pair_parts(net: Network) -> None:
+    """Start a network in which three masses wait for their volumes."""
+
+    @actor
+    def calibrate(raw: float) -> float:
+        return raw * 1.02
+
+    @actor
+    def density(mass: float, volume: float) -> float:
+        return mass / volume
+
+    for name, kind in (("scale", calibrate), ("scanner", calibrate), ("density", density)):
+        net.add(name, kind)
+    net.connect("scale.out", "density.mass")
+    net.connect("scanner.out", "density.volume")
+    net.start()
+    for port in ("scanner.raw", *["scale.raw"] * 4):
+        net.publish(port, 2.5)
+
+
+async def measure(nodes: dict[str, Node]) -> None:
+    """Publish simulated readings."""
+    noise = random.Random(7)
+    for step in itertools.count():
+        for place, zone in enumerate(("floor", "middle", "roof")):
+            reading = 850 + 22 * place + 9 * math.sin(step / (7 + 3 * place) + place) + noise.gauss(0, 0.8)
+            nodes["kiln-7"].graph.publish(celsius, round(reading, 1), key=zone)
+        nodes["press-1"].graph.publish_many(load, [noise.gauss(80, 3) for _ in range(200)])
+        if step % 10 == 0:
+            nodes["weather"].graph.publish(wind, noise.uniform(2, 4))
+        await asyncio.sleep(0.1)
+
+
+async def lead(nodes: dict[str, Node]) -> None:
+    """Let the monitor lead the line."""
+    async with nodes["monitor"].election("line-7").lead(lease=30.0):
+        await asyncio.Event().wait()

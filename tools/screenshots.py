@@ -1,0 +1,75 @@
+"""Take the screenshots of the console for the README and the manual. Needs Chromium or Chrome on the PATH.
+
+python tools/screenshots.py [FOLDER]      the default is docs/images
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import sys
+import tempfile
+from collections.abc import AsyncGenerator
+from pathlib import Path
+
+from playwright.async_api import Browser, Page, async_playwright
+from sample_plant import running_plant
+
+IMAGES = Path(__file__).resolve().parent.parent / "docs/images"
+CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+FLAGS = (
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+)
+WAIT_MS = 90_000
+#: Seconds in which the chart fills.
+CHART_S = 10.0
+
+
+@contextlib.asynccontextmanager
+async def chromium() -> AsyncGenerator[Browser]:
+    """Run a browser that can reach only loopback."""
+    async with (
+        async_playwright() as driver,
+        await driver.chromium.launch(executable_path=CHROMIUM, args=FLAGS) as browser,
+    ):
+        yield browser
+
+
+async def visit(page: Page, url: str) -> None:
+    """Open a view, and wait until the mesh has answered it."""
+    await page.goto(url)
+    await page.locator("main:has(h1):not(:has([aria-busy]))").wait_for(timeout=WAIT_MS)
+
+
+async def take(images: Path, state: Path) -> None:
+    """Write a picture of each view."""
+    async with chromium() as browser, running_plant(state) as plant:
+        page = await browser.new_page(viewport={"width": 1280, "height": 600}, device_scale_factor=1.5)
+        page.on("console", lambda message: report(message.text))
+        page.on("pageerror", report)
+        await visit(page, plant.links[-1])
+        for view, url in (await plant.pages()).items():
+            await page.emulate_media(color_scheme="dark" if view in ("map", "route") else "light")
+            await visit(page, url)
+            await asyncio.sleep(CHART_S if view == "route" else 0)
+            await page.screenshot(path=images / f"console-{view}.png", full_page=view != "access")
+        await page.close()
+
+
+def report(problem: object) -> None:
+    """Print what the browser complains about."""
+    sys.stderr.write(f"browser: {problem}\n")
+
+
+if __name__ == "__main__":
+    if CHROMIUM is None:
+        sys.exit("screenshots: install Chromium or Chrome")
+    with tempfile.TemporaryDirectory() as temporary:
+        asyncio.run(take(Path(sys.argv[1]) if sys.argv[1:] else IMAGES, Path(temporary)))
