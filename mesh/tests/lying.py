@@ -62,6 +62,7 @@ class Liar:
             return msgspec.structs.replace(true(counter, closing), **fields)
 
         vars(self._session.heartbeats)["_compose"] = compose
+        self._session.heartbeats._streams.clear()
         await self._session.heartbeats.beat()
 
     def answers(self, query: str, document: dict[str, Any], asked: list[str] | None = None) -> None:

@@ -114,9 +114,9 @@ async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -
         contacts = edge.session.contacts
         tags = [number.to_bytes(8, "big") for number in range(RECIPIENTS_MAX + 1)]
         contacts.introduced = {tag: [RouteUse("d", PRESSURE.address)] for tag in tags}
-        parts = [to for _, to in contacts.address(edge.session.heartbeats._compose(1, False)) if to]
+        parts = [to for _, to in contacts.address(edge.session.heartbeats._compose(1, False))][:-1]
         assert [len(to) for to in parts] == [RECIPIENTS_MAX, 1]
-        assert [tag for to in parts for tag in to] == tags
+        assert [bytes.fromhex(subject[-16:]) for to in parts for subject in to] == tags
 
 
 async def test_who_reads_no_more_is_not_taken_for_silent(mesh: LocalMesh) -> None:

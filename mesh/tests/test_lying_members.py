@@ -17,7 +17,6 @@ from meshfold.mesh.enrolment.invites import Invites
 from meshfold.mesh.enrolment.join_client import join
 from meshfold.mesh.enrolment.member_folder import MemberFolder
 from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.node.contacts import Addressed
 from meshfold.mesh.records import Heartbeat
 from meshfold.security import Identity
 from msgspec import structs
@@ -207,10 +206,11 @@ async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
                 heard.append(heartbeat.counter)
 
             monkeypatch.setattr(victim.heartbeat_receiver, "apply", note)
-            await beats._send(Addressed(claim, [tag]))
+            to = (victim.runtime.subjects.beat(intruder.session.runtime.identity.tag, tag),)
+            beats._send(claim, to)
             await until(lambda: claim.counter in heard)
             await panel.read(PRESSURE).ready(WAIT_S)
-            await beats._send(Addressed(structs.replace(claim, counter=claim.counter + 1), [tag]))
+            beats._send(structs.replace(claim, counter=claim.counter + 1), to)
             await until(lambda: claim.counter + 1 in heard)
             edge.graph.publish(PRESSURE, 1.0)
             await until(lambda: panel.graph.latest(PRESSURE))

@@ -72,11 +72,11 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
         def tail() -> int:
             return sum(row["unknown_tail"] for row in hub.session.bridges.incoming[level.address].flow("hub"))
 
-        async def nothing(*_: object, **__: object) -> None:
+        def nothing(*_: object, **__: object) -> None:
             """The way out of the edge is cut; what is sent to it arrives."""
 
         with monkeypatch.context() as cut:
-            cut.setattr(edge.session.runtime.transport, "publish", nothing)
+            cut.setattr(edge.session.runtime.transport, "send", nothing)
             await until(lambda: hub.session.voter.silent_members() == ["edge"])
             assert (await operator.audit_flow())["silent"] == ["edge: it fell silent"]
             assert tail() > 0

@@ -178,14 +178,14 @@ async def test_what_was_lost_on_the_way_comes_back_if_it_is_the_newest_of_its_ke
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(STATE).ready(WAIT_S)
         seen = await reading(panel, STATE)
-        publish = edge.session.runtime.transport.publish
+        send = edge.session.runtime.transport.send
 
-        async def lose(subject: str, data: bytes, **options: Any) -> None:
+        def lose(subject: str, data: bytes, **options: Any) -> None:
             if ".d." not in subject:
-                await publish(subject, data, **options)
+                send(subject, data, **options)
 
         with pytest.MonkeyPatch.context() as patched:
-            patched.setattr(edge.session.runtime.transport, "publish", lose)
+            patched.setattr(edge.session.runtime.transport, "send", lose)
             for key in ("a", "a", "b"):
                 edge.graph.publish(STATE, 1, key=key)
             await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 4)

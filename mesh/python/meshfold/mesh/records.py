@@ -80,6 +80,10 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     brief: bool = False
     #: True for the last heartbeat of a clean stop; its counters are final
     closing: bool = False
+    #: anchor of the hash chain whose links repeat this heartbeat
+    anchor: bytes = b""
+    #: if not empty, this has only `groups` and the `routes` that changed since the heartbeat with that anchor
+    base: bytes = b""
 
 
 class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -80,6 +80,25 @@ class Subjects:
         """The heartbeats of all nodes to the voters."""
         return f"{self.root}.h.*"
 
+    def voter_beat(self, voter: bytes) -> str:
+        """The heartbeats of a voter to all nodes."""
+        return f"{self.node('h', voter)}.to.all"
+
+    @property
+    def voter_beats(self) -> str:
+        """The heartbeats of all voters to all nodes."""
+        return f"{self.root}.h.*.to.all"
+
+    def sender_of_beat(self, subject: str) -> bytes:
+        """Return the tag of the sender in the subject of a heartbeat.
+
+        :raises FrameRejected: with reason `role` if it has none
+        """
+        try:
+            return bytes.fromhex(subject.split(".", 4)[3])
+        except (ValueError, IndexError):
+            raise FrameRejected("role", "a heartbeat on the subject of no node") from None
+
     def raft(self, group: str, tag: bytes) -> str:
         """The Raft messages of a group to one of its voters."""
         return f"{self.root}.r.{group}.{tag.hex()}"

@@ -10,7 +10,7 @@ from meshfold.core.errors import FrameRejected
 __all__ = ("Allowance",)
 
 #: How many nodes are remembered. The one that has been inactive longest is dropped first.
-NODES_MAX: Final = 4096
+NODES_MAX: Final = 16_384
 
 
 class Allowance:

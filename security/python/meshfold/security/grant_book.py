@@ -26,7 +26,7 @@ from meshfold.security.identity import SKEW_MS, Identity
 
 __all__ = ("GrantBook", "Policy")
 
-HOLDERS_MAX: Final = 4096
+HOLDERS_MAX: Final = 16_384
 GRANTS_EACH_MAX: Final = 64
 DECISIONS_MAX: Final = 16_384
 #: How many invalid grants are remembered, so that they are refused again without checking signatures.

@@ -39,7 +39,7 @@ __all__ = ("Opened", "OpenedControl", "Opener")
 #: The last number an event can have is one below.
 SEQ_MAX: Final = 2**64 - 1
 #: Incarnations whose counter checkpoints are kept, so that frames sent before a revocation are still accepted.
-CHECKPOINTS_MAX: Final = 4096
+CHECKPOINTS_MAX: Final = 16_384
 LIVES_EACH_MAX: Final = 16
 DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
@@ -132,6 +132,8 @@ class Opener(Guarded):
 
         :param floors: (generation, next counter) of each route
         """
+        if not floors:
+            return
         if (sender, incarnation) not in self._covered:
             # The bound is per sender: a node that restarts often cannot displace the checkpoints of others.
             lives = [life for life in self._covered if life[0] == sender]

@@ -32,7 +32,7 @@ DOMAIN: Final = b"MF1 start"
 FIRST: Final = bytes(8)
 #: How long frames of an incarnation are accepted after its successor became known, because they may still be in flight.
 START_OVERLAP_MS: Final = 60_000
-NODES_MAX: Final = 4096
+NODES_MAX: Final = 16_384
 LIVES_EACH_MAX: Final = 64
 #: How many refused incarnations are remembered. This is more than a policy can contain; the oldest are dropped first.
 REFUSED_MAX: Final = 8192

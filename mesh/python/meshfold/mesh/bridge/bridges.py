@@ -8,6 +8,7 @@ from meshfold.core import Address, Route
 from meshfold.core.errors import KeyMissing, MeshfoldError
 from meshfold.mesh.bridge.incoming import IncomingBridge
 from meshfold.mesh.bridge.outgoing import OutgoingBridge
+from meshfold.mesh.bridge.sent_frames import SentFrames
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.mesh.runtime.problems import Problems
 from meshfold.mesh.runtime.route_claims import RouteUse
@@ -24,12 +25,14 @@ class Bridges:
     def __init__(self) -> None:
         self.outgoing: dict[str, OutgoingBridge] = {}
         self.incoming: dict[str, IncomingBridge] = {}
+        #: the last frames of the outgoing bridges
+        self.sent = SentFrames()
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}
         #: routes that this node asked other nodes to write, the last one at the end
         self._written: dict[str, Address] = {}
         #: the uses when the node began to stop
-        self._final_uses: list[RouteUse] | None = None
+        self._final_uses: list[str] | None = None
 
     def shared(self, address: str) -> Route[Any] | None:
         """The route with an address, if this node shares it."""
@@ -46,14 +49,14 @@ class Bridges:
 
     def uses(self) -> list[RouteUse]:
         """The routes of other nodes that this node reads or writes."""
+        return [RouteUse.parse(text) for text in self.reads()]
+
+    def reads(self) -> list[str]:
+        """The same as heartbeats and queries carry it."""
         if self._final_uses is not None:
             return self._final_uses
-        read = [
-            RouteUse(bridge.form, address)
-            for address, bridge in self.incoming.items()
-            if bridge.state not in ("closed", "failed")
-        ]
-        return read + [RouteUse("w", address) for address in self._written]
+        read = [bridge.use for bridge in self.incoming.values() if bridge.state not in ("closed", "failed")]
+        return read + [str(RouteUse("w", address)) for address in self._written]
 
     def heartbeat_sent(self) -> None:
         """Note that we sent a heartbeat, which readers have to answer with their credit."""
@@ -72,7 +75,7 @@ class Bridges:
 
     def freeze_uses(self) -> None:
         """Go on to report the uses of now, so that the last heartbeat reaches the nodes concerned."""
-        self._final_uses = self.uses()
+        self._final_uses = self.reads()
 
     async def close(self, problems: Problems) -> None:
         """Flush and close all bridges. Report those that cannot be flushed."""

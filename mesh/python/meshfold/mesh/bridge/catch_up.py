@@ -116,6 +116,13 @@ class CatchUp:
         state = self._producers.get(producer)
         return state is not None and state.waiting is None
 
+    def complete(self, producer: Producer) -> bool:
+        """Whether there is nothing left to ask a producer."""
+        state = self._producers.get(producer)
+        return (
+            state is not None and state.waiting is None and state.missing_after is None and not state.asking
+        )
+
     def lost(self, producer: Producer, after: int) -> None:
         """Note that events after this number were lost. One of them may have been the newest of its key."""
         state = self._producers.get(producer)

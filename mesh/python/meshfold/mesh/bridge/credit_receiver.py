@@ -61,6 +61,9 @@ class RemoteCredit:
         #: messages received, events granted and never used, readers that fell silent
         self.received, self.revoked, self.expired = 0, 0, 0
 
+    def __len__(self) -> int:
+        return len(self._readers)
+
     def take(self, tag: bytes, name: str, incarnation: bytes, credit: Credit) -> bool:
         """Apply the credit of a reader. Return False if there are too many readers."""
         known = self._readers.get(tag)

@@ -31,13 +31,16 @@ from meshfold.mesh.bridge.rate import RateMeter
 from meshfold.mesh.bridge.retained_client import Retained, RetainedClient
 from meshfold.mesh.records import Checkpoint, Credit, encode
 from meshfold.mesh.runtime.policy_sync import PolicySync
+from meshfold.mesh.runtime.route_claims import RouteUse
 from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.security import Opened
+from meshfold.security import Header, Opened
 
 __all__ = ("IncomingBridge",)
 
 #: Incarnations of one producer whose last checkpoint is kept.
 INCARNATIONS_MAX: Final = 64
+#: For this time after a producer asked for our position, it may repeat frames.
+REPEATED_MS: Final = 10_000
 
 
 class IncomingBridge(Bridge):
@@ -54,6 +57,8 @@ class IncomingBridge(Bridge):
     ) -> None:
         super().__init__(route, runtime.loop)
         self.form: Literal["d", "m"] = form
+        #: how heartbeats name this bridge
+        self.use = str(RouteUse(form, route.address))
         graph, refusals = runtime.graph, runtime.refusals
         self._runtime = runtime
         self._graph = graph
@@ -70,6 +75,12 @@ class IncomingBridge(Bridge):
         self._epoch_unknown = 0
         self._unknown_tails: dict[Producer, int] = {}
         self._checkpoints: dict[Producer, Checkpoint] = {}
+        #: the checkpoint that was applied last, while applying it again would change nothing
+        self._settled: Checkpoint | None = None
+        #: what `position` told producers. They may repeat the frames up to there for other readers
+        self._positions: dict[Producer, tuple[int, int]] = {}
+        #: the last subject that was found to be one of this route
+        self._subject = ""
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
         self.inlet = graph.links.inlet(route, name="bridge")
         self._credit = CreditSender(
@@ -120,16 +131,18 @@ class IncomingBridge(Bridge):
             self._wait(message)
             return
         try:
-            address = self._runtime.subjects.address_of(self.form, message.subject)
+            if message.subject != self._subject:
+                self._check_subject(message.subject)
             opened = self._opener.open_events(
                 self.form,
-                address,
+                self.route.addr,
                 message.data,
                 allow_plain=self.route.secrecy == "none",
                 allow_unsigned=self.route.secrecy == "group",
             )
         except FrameRejected as error:
-            self._reject(error.reason, self.route.text)
+            if error.reason != "replay" or not self._is_repeated(message):
+                self._reject(error.reason, self.route.text)
         except KeyMissing as error:
             if error.because == "epoch":
                 self._wait(message)
@@ -140,6 +153,26 @@ class IncomingBridge(Bridge):
                 self._frames += 1
             else:
                 self._catch_up.received(Producer(opened.sender.tag, opened.header.incarnation), opened)
+
+    def _check_subject(self, subject: str) -> None:
+        if self._runtime.subjects.address_of(self.form, subject) != self.route.addr:
+            raise FrameRejected("route", "the subject of another route")
+        self._subject = subject
+
+    def position(self, producer: Producer) -> int | None:
+        """The number of the last event of a producer that is here. None if this bridge does not follow it."""
+        if self._state != "ready" or not self._catch_up.follows(producer):
+            return None
+        now_ms, last_seq = self._clock.mono_ms(), self.inlet.last_seq(*producer)
+        self._positions = {key: told for key, told in self._positions.items() if now_ms < told[1]}
+        self._positions[producer] = last_seq, now_ms + REPEATED_MS
+        return last_seq
+
+    def _is_repeated(self, message: Message) -> bool:
+        """Whether a frame that was seen before is expected again, after an outage."""
+        header = Header.parse(message.data)
+        last_seq, until_ms = self._positions.get(Producer(header.sender_tag, header.incarnation), (0, 0))
+        return header.first_seq <= last_seq and self._clock.mono_ms() < until_ms
 
     def _push(self, opened: Opened, taints: Sequence[Taint]) -> None:
         """Push a batch of events into the graph."""
@@ -231,7 +264,9 @@ class IncomingBridge(Bridge):
         Frames that were sent before the checkpoint arrive before it, so this also detects a loss at the end. It is applied
         after the frames that have arrived.
         """
-        if self._subscription is not None:
+        if checkpoint is self._settled:
+            self._credit.heartbeat(*producer)
+        elif self._subscription is not None:
             self._subscription.behind(lambda: self._apply(producer, checkpoint))
         else:
             self._apply(producer, checkpoint)
@@ -256,6 +291,8 @@ class IncomingBridge(Bridge):
                 self._catch_up.lost(producer, checkpoint.sent_seq - lost)
         self._credit.heartbeat(*producer)
         self._check_ready(producer)
+        settled = self._state == "ready" and self._catch_up.complete(producer) and not self.inlet.held
+        self._settled = checkpoint if settled else None
 
     def _keep(self, producer: Producer, checkpoint: Checkpoint) -> None:
         """Keep the newest checkpoint of each of the last incarnations of a producer."""
@@ -277,6 +314,7 @@ class IncomingBridge(Bridge):
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation has ended. After an unclean stop it may have sent more than its last checkpoint says."""
         producer = Producer(tag, incarnation)
+        self._settled = None
         self._catch_up.ended(producer)
         self._credit.ended(*producer)
         if not clean and producer in self._checkpoints:

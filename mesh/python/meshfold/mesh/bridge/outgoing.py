@@ -1,14 +1,15 @@
 """`OutgoingBridge`: publishes a route of the local graph to the mesh, one batch of events in each sealed frame.
 
-The engine does the work for each event; this file runs once for each frame. A frame is sent 1 ms after its first event, with
-the events that are there by then, up to 512 KiB. Signing and verifying a frame costs 0.1 ms whatever its size, so larger frames
-are cheaper. `express` skips the wait.
+The engine does the work for each event; this file runs once for each frame. A single event is sent at once. For 1 ms after
+a frame, while that is on its way, further events are collected, up to 512 KiB. Signing and verifying a frame costs 0.1 ms whatever
+its size, so larger frames are cheaper. `express` skips that wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from threading import get_ident
 from typing import Any
 
 from meshfold.core import EdgeCounters, Route, Tracing
@@ -16,6 +17,7 @@ from meshfold.core.errors import TooLarge
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.bridge.credit_receiver import CreditReceiver
+from meshfold.mesh.bridge.sent_frames import SentFrame, SentFrames
 from meshfold.mesh.records import Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.mesh.runtime.runtime import Runtime
@@ -29,6 +31,10 @@ FRAME_EVENTS_MAX = 4096
 #: A larger batch, which is one large event, is sent in chunks: the broker accepts 1 MiB, headers included.
 INLINE_BYTES_MAX = 900 * 1024
 BATCH_WINDOW_S = 0.001
+#: The same for a request route that no member reads. Its frames would only delay the next answers.
+UNREAD_WINDOW_S = 0.05
+#: Frames that are sent before other work of the event loop gets its turn.
+FRAMES_AT_ONCE_MAX = 4
 #: Events that the tap holds while they cannot be sent. Beyond that the oldest are dropped, and counted.
 TAP_EVENTS_MAX = 65_536
 #: Metadata is sent for this time after a reader has asked for retained metadata. After it, the reader's heartbeats count.
@@ -46,6 +52,7 @@ class OutgoingBridge(Bridge):
         may_send: Callable[[Route[Any], int], bool],
         wants_metadata: Callable[[str], bool],
         prepare: Callable[[Route[Any]], Awaitable[None]],
+        sent: SentFrames,
         express: bool,
         flow: FlowPolicy,
         write_server: WriteServer | None,
@@ -55,6 +62,7 @@ class OutgoingBridge(Bridge):
         :param may_send: whether a frame may be sealed at a time, in ms
         :param wants_metadata: whether a node reads the metadata of an address without its payloads
         :param prepare: runs before the first frame
+        :param sent: keeps the frames that were sent
         :param write_server: accepts write requests while the bridge is open
         """
         super().__init__(route, runtime.loop)
@@ -70,11 +78,17 @@ class OutgoingBridge(Bridge):
         self._meta_subject = runtime.subjects.route("m", route.addr)
         self._express = express
         self._write_server = write_server
-        self._wakeup = asyncio.Event()
-        self._sending = asyncio.Lock()
+        self._sent = sent
         self._sent_seq = 0
-        #: events drained from the tap and not yet handed to the transport
-        self._sending_count = 0
+        self._loop_thread = 0
+        #: no frame is sent before this time of the event loop
+        self._next_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        #: whether events wait until the readers are back after an outage
+        self._held = False
+        self._repeated = 0
+        #: the last checkpoint, while nothing was sent since
+        self._checkpoint: Checkpoint | None = None
         self._closing = False
         self._first_seq = 0
         self._frames = 0
@@ -99,65 +113,102 @@ class OutgoingBridge(Bridge):
     def _on_ready(self) -> None:
         self._progress_ns = self._clock.mono_ns()
         # Called in the publisher's thread. A closed loop means that the node is closing.
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._wakeup.set)
+        if get_ident() == self._loop_thread and self._state == "ready":
+            self._loop.call_soon(self._pump)
+        elif not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._pump)
 
     async def _run(self) -> None:
+        self._loop_thread = get_ident()
         await self._prepare(self.route)
         if self._write_server is not None:
             await self._write_server.start()
         if self._credit is not None:
             await self._credit.start(self.wake)
         self._become_ready()
-        while True:
-            await self._wakeup.wait()
-            self._wakeup.clear()
-            if not self._express:
-                await asyncio.sleep(BATCH_WINDOW_S)
-            await self.flush()
+        self._pump()
 
     def wake(self) -> None:
         """Try again to send the events that wait."""
-        self._wakeup.set()
+        self._loop.call_soon(self._pump)
 
-    async def flush(self) -> None:
-        """Send the events of the tap, as far as their keys are here and the readers accept them.
+    def hold(self) -> None:
+        """Send nothing until `resume`, because the connection was lost."""
+        self._held, self._checkpoint = True, None
 
-        The rest stays in the tap, counted as pending.
-        """
-        async with self._sending:
-            while self._may_send(self.route, (stamp := self._clock.stamp()) >> 16):
-                events, size = self._limits()
-                batch = self._tap.drain(events, size) if events and size else None
-                self._limited = not (events and size)
-                if batch is None:
-                    break
-                if not self._first_seq:
-                    self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
-                self._sending_count = batch.count
-                self._next_seq = batch.last_seq + 1
-                await self._send(batch, stamp)
-                self._sending_count = 0
-                self._sent_seq = batch.last_seq
-                if self._credit is not None:
-                    self._credit.credit.sent(batch.last_seq, len(batch.payload))
+    def resume(self, missing: list[SentFrame]) -> None:
+        """Send again the frames that readers lack, then the events that waited."""
+        self._held, self._checkpoint = False, None
+        for frame in missing:
+            self._transport.send(frame.subject, frame.data)
+        self._repeated += len(missing)
+        self.wake()
+
+    def _on_timer(self) -> None:
+        self._timer, self._next_s = None, 0.0
+        self._pump()
+
+    def _pump(self) -> None:
+        """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
+        if self._timer is not None or self._held or self._state != "ready" or self._closing:
+            return
+        now_s = self._loop.time()
+        if now_s < self._next_s or self._transport.congested:
+            self._timer = self._loop.call_at(max(self._next_s, now_s + BATCH_WINDOW_S / 2), self._on_timer)
+            return
+        try:
+            for _ in range(FRAMES_AT_ONCE_MAX):
+                if not self._send_frame():
+                    return
+                self._next_s = now_s + self._window_s()
+                if not self._tap.pending:
+                    return
+        except Exception as error:  # noqa: BLE001 - `ready` raises it
+            self._fail(error)
+        else:
+            self._timer = self._loop.call_at(now_s, self._on_timer)
+
+    def _window_s(self) -> float:
+        if self._express:
+            return 0.0
+        users, address = self._runtime.directory.users, self.route.address
+        unread = self._write_server is not None and not users("d", address) and not users("m", address)
+        return UNREAD_WINDOW_S if unread else BATCH_WINDOW_S
+
+    def _send_frame(self) -> bool:
+        """Send the next batch. Return False if there is none, or it may not be sent now."""
+        stamp = self._clock.stamp()
+        if not self._transport.connected or not self._may_send(self.route, stamp >> 16):
+            return False
+        events, size = self._limits()
+        self._limited = not (events and size)
+        batch = None if self._limited else self._tap.drain(events, size)
+        if batch is None:
             if self._limited and self._credit is not None and self._tap.pending:
                 self._credit.credit.note_wait()
+            return False
+        if not self._first_seq:
+            self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
+        self._send(batch, stamp)
+        self._sent_seq, self._next_seq, self._checkpoint = batch.last_seq, batch.last_seq + 1, None
+        if self._credit is not None:
+            self._credit.credit.sent(batch.last_seq, len(batch.payload))
+        return True
 
     def _limits(self) -> tuple[int, int]:
         """(events, bytes) that the next frame may have. The last frames ignore credit, because inlets can hold some events."""
-        if self._credit is None or self._closing:
+        if self._credit is None or not self._credit.credit or self._closing:
             return FRAME_EVENTS_MAX, FRAME_BYTES_MAX
         events, size = self._credit.credit.left()
         return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
 
-    async def _send(self, batch: Any, stamp: int) -> None:
+    def _send(self, batch: Any, stamp: int) -> None:
         try:
             frames, metadata = self._sealed(batch, stamp)
             for frame in frames:
-                await self._transport.publish(self._whole_subject, frame.whole())
+                self._publish(self._whole_subject, frame.whole(), batch.last_seq, stamp)
             if self._sends_metadata():
-                await self._transport.publish(self._meta_subject, metadata().meta_only())
+                self._publish(self._meta_subject, metadata().meta_only(), batch.last_seq, stamp)
             self._frames += len(frames)
             self._progress_ns = self._clock.mono_ns()
             error = None
@@ -167,6 +218,10 @@ class OutgoingBridge(Bridge):
             error = too_large.code
         if batch.sampled:
             self._tracing.bridged(batch, error)
+
+    def _publish(self, subject: str, data: bytes, last_seq: int, stamp: int) -> None:
+        self._transport.send(subject, data)
+        self._sent.add(SentFrame(subject, data, last_seq, stamp >> 16))
 
     def metadata_requested(self) -> None:
         """Send metadata from now on, because a reader asked for it whose heartbeat may not have arrived yet."""
@@ -213,22 +268,30 @@ class OutgoingBridge(Bridge):
 
     def heartbeat_sent(self) -> None:
         """Note that we sent a heartbeat, which readers have to answer with their credit."""
-        if self._credit is not None:
+        if self._credit is not None and self._credit.credit and not self._held:
             self._credit.heartbeat_sent()
 
     def checkpoint(self) -> Checkpoint:
         """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
+        known = self._checkpoint
+        if known is None or known.pending or known.published != self._graph.flow.published(self.route):
+            known = self._checkpoint = self._count_now()
+        return known
+
+    def _count_now(self) -> Checkpoint:
+        published = self._graph.flow.published(self.route)
         counters = self._counted()
         generation, frame_ctr = self._sealer.standing(self.route.addr)
         return Checkpoint(
             address=self.route.addr.text,
             schema=self.route.schema.descriptor(),
             secrecy=self.route.secrecy,
-            published=self._graph.flow.published(self.route),
+            published=published,
             first_seq=self._first_seq,
             offered=counters.offered,
-            sent_seq=self._sent_seq,
-            pending=counters.pending + self._sending_count,
+            # Readers would count the frames that are to be sent again as lost.
+            sent_seq=0 if self._held else self._sent_seq,
+            pending=counters.pending,
             dropped=dict(counters.dropped),
             generation=generation,
             frame_ctr=frame_ctr,
@@ -236,8 +299,8 @@ class OutgoingBridge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `too_large` and `credit`; for a request
-        route also `writes`.
+        """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `repeated` (frames sent again after an
+        outage), `too_large` and `credit`; for a request route also `writes`.
         """
         counters = self._counted()
         more = {} if self._write_server is None else {"writes": self._write_server.counters}
@@ -247,6 +310,7 @@ class OutgoingBridge(Bridge):
             "dropped": dict(counters.dropped),
             "pending": counters.pending,
             "frames": self._frames,
+            "repeated": self._repeated,
             "too_large": self._too_large,
             "credit": self._credit_counters(),
         }
@@ -275,8 +339,12 @@ class OutgoingBridge(Bridge):
         if self._credit is not None:
             await self._credit.close()
         self._closing = True
-        await self.flush()
-        self._state = "closed"
+        while self._final is None and self._send_frame():
+            if self._transport.congested:
+                await self._transport.drained()
+        if self._final is not None:
+            return
+        self._state, self._held, self._checkpoint = "closed", False, None
         last = self._tap.counters()
         self._tap.close()
         # For the last heartbeat: events that could not be sent are lost with the tap.

@@ -58,10 +58,11 @@ def permissions(
     if capabilities:
         publish |= {subjects.node("h", identity.tag), subjects.beats_from(identity.tag), subjects.every("q")}
         # Only voters receive all heartbeats. Others receive those of the voters, those sent to them, and their own.
-        subscribe |= {subjects.node("h", tag) for tag in (*tags, identity.tag)}
+        subscribe |= {subjects.voter_beats, subjects.node("h", identity.tag)}
         subscribe.add(subjects.beats_to(identity.tag))
         if identity.tag in tags:
             subscribe.add(subjects.beats)
+            publish.add(subjects.voter_beat(identity.tag))
     else:
         # Without a grant a node may query the voters only.
         publish |= {subjects.node("q", tag) for tag in tags}

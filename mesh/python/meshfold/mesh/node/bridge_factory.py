@@ -83,6 +83,7 @@ class BridgeFactory:
             may_send=self._may_send,
             wants_metadata=self._contacts.wants_metadata,
             prepare=self._prepare,
+            sent=self._bridges.sent,
             express=express,
             flow=policy,
             write_server=self._write_server(route, fence),

@@ -29,13 +29,26 @@ SILENT_S: Final = 60.0
 RECIPIENTS_MAX: Final = 32
 #: Nodes without heartbeats of their own that may follow an owner at once.
 FOLLOWERS_MAX: Final = 256
+#: Who gets what is worked out again after this time, because grants expire and contacts fall silent.
+PLAN_MS: Final = 30_000
 
 
 class Addressed(NamedTuple):
-    """A heartbeat and the tags of its recipients. Without tags it goes to the subject that the voters subscribe to."""
+    """A heartbeat and the subjects on which it is sent."""
 
     heartbeat: Heartbeat
-    recipients: list[bytes]
+    subjects: tuple[str, ...]
+
+
+class _Part(NamedTuple):
+    """What concerns some contacts."""
+
+    #: where their routes are in the whole heartbeat
+    places: list[int]
+    reads: list[str]
+    grants: list[bytes]
+    heard: dict[str, bytes]
+    subjects: tuple[str, ...]
 
 
 class _Follower(NamedTuple):
@@ -55,50 +68,72 @@ class Contacts:
         self._followers: dict[bytes, _Follower] = {}
         #: recipients of the last heartbeat
         self._addressed: set[bytes] = set()
+        self._parts: list[_Part] = []
+        #: everything that the parts depend on, and when they were worked out
+        self._planned_for: tuple[object, ...] = ()
+        self._planned_ms = 0
+
+    def tags(self) -> frozenset[bytes]:
+        """The contacts that got the last heartbeat, without voters."""
+        return frozenset(self._addressed)
 
     def address(self, heartbeat: Heartbeat) -> Iterator[Addressed]:
         """Cut our heartbeat down to what concerns each recipient."""
-        runtime = self._runtime
-        voters = [one.tag for one in runtime.voters if not runtime.is_ours(one)]
+        runtime, own = self._runtime, self._runtime.identity.tag
+        voters = [one.tag for one in runtime.voters]
+        for places, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
+            routes = [heartbeat.routes[place] for place in places]
+            part = structs.replace(heartbeat, routes=routes, reads=reads, grants=grants, heard=heard)
+            yield Addressed(part, subjects)
         whole = structs.replace(heartbeat, heard=runtime.directory.heard_incarnations(voters))
-        yield from self._address_contacts(heartbeat, frozenset(voters))
-        if len(voters) == len(runtime.voters):
-            yield Addressed(whole, [])
-            return
-        # A voter's heartbeats on its own subject reach every node.
-        if voters:
-            yield Addressed(whole, voters)
-        yield Addressed(structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True), [])
+        yield Addressed(whole, (runtime.subjects.node("h", own),))
+        if own in voters:
+            brief = structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True)
+            yield Addressed(brief, (runtime.subjects.voter_beat(own),))
 
-    def _address_contacts(self, heartbeat: Heartbeat, voters: frozenset[bytes]) -> Iterator[Addressed]:
+    def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
+        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        ours = [one.address for one in heartbeat.routes], heartbeat.reads, heartbeat.grants
+        theirs = runtime.directory.revision, dict(self.introduced), voters
+        basis = ours, theirs, runtime.book.verifications, runtime.policy_epoch
+        if basis == self._planned_for and now_ms - self._planned_ms < PLAN_MS:
+            return self._parts
+        before = self._addressed
+        self._parts, self._planned_for, self._planned_ms = self._plan(heartbeat, voters), basis, now_ms
+        # Without this last heartbeat, former contacts would count us as silent.
+        return [*self._parts, *self._split([], [], [], sorted(before - self._addressed - set(voters)))]
+
+    def _plan(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
+        """Work out who gets what."""
         runtime = self._runtime
-        parts: dict[tuple[str, ...], Addressed] = {}
-        routes = {one.address: one for one in heartbeat.routes}
+        places = {one.address: place for place, one in enumerate(heartbeat.routes)}
         uses = [(text, Address.parse(RouteUse.parse(text).address)) for text in heartbeat.reads]
-        addressed: set[bytes] = set()
+        groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
         for tag, their_uses in list(self._contacts()):
             if tag in voters:
                 continue
-            shared = sorted({one.address for one in their_uses if one.address in routes})
+            shared = sorted({places[one.address] for one in their_uses if one.address in places})
             used = [text for text, address in uses if runtime.book.decide(tag, Action.OWN, address).allowed]
             if shared or used:
-                key = (*shared, "", *used)
-                if key not in parts:
-                    parts[key] = Addressed(self._cut(heartbeat, [routes[one] for one in shared], used), [])
-                parts[key].recipients.append(tag)
-                addressed.add(tag)
+                groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
             elif not runtime.is_voter:
                 # It is no contact any more. A voter keeps the heartbeats of all nodes.
                 runtime.directory.forget(tag)
-        if former := self._addressed - addressed:
-            # Without this last heartbeat they would count us as silent.
-            parts["former",] = Addressed(self._cut(heartbeat, [], []), sorted(former))
-        self._addressed = addressed
-        for part, tags in parts.values():
-            for at in range(0, len(tags), RECIPIENTS_MAX):
-                some = tags[at : at + RECIPIENTS_MAX]
-                heard = runtime.directory.heard_incarnations(some)
-                yield Addressed(structs.replace(part, heard=heard), some)
+        self._addressed = {tag for tags in groups.values() for tag in tags}
+        parts: list[_Part] = []
+        for (routes, reads), tags in groups.items():
+            cut = self._cut(heartbeat, [heartbeat.routes[place] for place in routes], list(reads))
+            parts += self._split(list(routes), cut.reads, cut.grants, tags)
+        return parts
+
+    def _split(
+        self, places: list[int], reads: list[str], grants: list[bytes], tags: list[bytes]
+    ) -> Iterator[_Part]:
+        runtime = self._runtime
+        for at in range(0, len(tags), RECIPIENTS_MAX):
+            some = tags[at : at + RECIPIENTS_MAX]
+            subjects = tuple(runtime.subjects.beat(runtime.identity.tag, tag) for tag in some)
+            yield _Part(places, reads, grants, runtime.directory.heard_incarnations(some), subjects)
 
     def _cut(self, heartbeat: Heartbeat, routes: list[Checkpoint], reads: list[str]) -> Heartbeat:
         """The heartbeat with these routes and uses only, and the grants for them."""
@@ -130,10 +165,10 @@ class Contacts:
 
     def wants_metadata(self, address: str) -> bool:
         """Whether a living node reads the metadata of a route without its payloads."""
-        directory, wanted = self._runtime.directory, RouteUse("m", address)
-        for tag in directory.tags():
-            last = directory.last(tag)
-            if last is not None and str(wanted) in last.reads and directory.alive(tag):
-                return True
+        if self._runtime.directory.users("m", address):
+            return True
+        if not self._followers:
+            return False
+        wanted = RouteUse("m", address)
         since_ns = self._runtime.clock.mono_ns() - int(MEMBER_TIMEOUT_S * 1e9)
         return any(one.asked_ns > since_ns and wanted in one.uses for one in self._followers.values())

@@ -11,7 +11,8 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.contacts import Contacts
-from meshfold.mesh.node.heartbeats import HeartbeatReceiver, Heartbeats
+from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
+from meshfold.mesh.node.heartbeats import Heartbeats
 from meshfold.mesh.records import Heartbeat, decode
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -123,20 +124,14 @@ class Discovery:
     def _misses_owner(self) -> bool:
         """Whether a route that this node uses has no living owner."""
         directory = self._runtime.directory
-        shared = {
-            route.address
-            for tag in directory.tags()
-            if directory.alive(tag) and (last := directory.last(tag)) is not None
-            for route in last.routes
-        }
-        return any(use.address not in shared for use in self._bridges.uses())
+        return any(not directory.owners(use.address) for use in self._bridges.uses())
 
     async def _find_contacts(self) -> None:
         runtime = self._runtime
         if not runtime.quiet:
             # The voters should know what we use and own before they are asked who else does.
             await self._heartbeats.beat()
-        args = {"owns": list(self._bridges.outgoing), "uses": [str(use) for use in self._bridges.uses()]}
+        args = {"owns": list(self._bridges.outgoing), "uses": self._bridges.reads()}
         answer = await self._voter_client.ask_once("contacts", args, ASK_S)
         introduced: dict[bytes, list[RouteUse]] = {}
         self._contacts.introduced = introduced
@@ -155,7 +150,7 @@ class Discovery:
         runtime = self._runtime
         identity = runtime.directory.lookup(owner)
         args = {
-            "uses": [str(use) for use in self._bridges.uses()],
+            "uses": self._bridges.reads(),
             "incarnation": runtime.graph.incarnation.hex(),
         }
         with contextlib.suppress(MeshfoldError):

@@ -17,7 +17,7 @@ from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.discovery import Discovery
-from meshfold.mesh.node.heartbeats import HeartbeatReceiver
+from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.short_values import short_event
 from meshfold.mesh.node.why import DEPTH_MAX, LineageWalk, unknown_event

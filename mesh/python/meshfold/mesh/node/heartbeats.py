@@ -1,7 +1,7 @@
 """Heartbeats: twice a second a node says that it is alive, which grants it holds, and how far each shared route got.
 
 The voters receive whole heartbeats, contacts only what concerns them (`Contacts`). The permissions of the broker let nobody else
-subscribe. They are sealed under a key that all members have.
+subscribe. They are sealed under a key that all members have, and carry only what has changed (`heartbeat_stream`).
 """
 
 from __future__ import annotations
@@ -11,33 +11,28 @@ import contextlib
 import os
 from typing import Any, Final
 
-from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
-from meshfold.core.ports import Message
+from meshfold.core.ports import TransportEvent
 from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.catch_up import Producer
-from meshfold.mesh.node.contacts import Addressed, Contacts
-from meshfold.mesh.records import CONTROL_BYTES_MAX, Heartbeat, decode, encode
-from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.node.contacts import Contacts
+from meshfold.mesh.node.heartbeat_stream import StreamWriter
+from meshfold.mesh.records import Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.rpc.sealed_messages import Introduced, introduce
+from meshfold.mesh.rpc.sealed_messages import introduce
 from meshfold.mesh.runtime.directory import HEARTBEAT_S
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.voter_services import VoterServices
-from meshfold.security import Identity, StartRecord
+from meshfold.security import Identity
 from meshfold.security.allowance import Allowance
 from msgspec import structs
 
-__all__ = ("HeartbeatReceiver", "Heartbeats")
+__all__ = ("Heartbeats",)
 
-#: Reasons for which a frame is refused whose stamp is too far from our clock.
-WRONG_TIME: Final = frozenset(("clock", "age"))
-#: Bytes of heartbeats that are decoded of one node: at once, and again each second. Decoding takes longer than sending a copy. Twice
-#: the largest heartbeats fit, and many at once while a node begins to share its routes.
-READ_BYTES_MAX: Final = 32 * 1024 * 1024
-READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
+#: Heartbeats before their time that other nodes can cause: at once, and again each second.
+EARLY_MAX: Final = 16
+EARLY_PER_S: Final = 2
 
 
 class Heartbeats:
@@ -58,6 +53,11 @@ class Heartbeats:
         self._counter = 0
         self._last: Heartbeat | None = None
         self._job: asyncio.Task[None] | None = None
+        #: by the subjects that they are sent on
+        self._streams: dict[tuple[str, ...], StreamWriter] = {}
+        self._early = Allowance(EARLY_MAX, EARLY_PER_S)
+        self._soon: asyncio.Handle | None = None
+        runtime.transport.on_event(self._on_transport_event)
         responder.answers("heartbeat", self.answer)
 
     @property
@@ -71,17 +71,49 @@ class Heartbeats:
 
     async def _run(self) -> None:
         while True:
-            with contextlib.suppress(TransportClosed, KeyMissing):
+            if self._runtime.transport.connected:
                 self._bridges.heartbeat_sent()
-                await self.beat()
+                self._try_beat()
             await asyncio.sleep(HEARTBEAT_S)
+
+    def _try_beat(self) -> None:
+        self._soon = None
+        if self._job is not None and not self._job.done():
+            with contextlib.suppress(TransportClosed, KeyMissing):
+                self._beat(closing=False)
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if event.kind == "connected":
+            self.beat_soon()
+
+    def beat_soon(self) -> None:
+        """Send a heartbeat before its time, because a node waits for it. Does nothing if that happened too often."""
+        if self._soon is None:
+            with contextlib.suppress(FrameRejected):
+                self._early.spend(b"", 1, self._runtime.clock.mono_ns())
+                self._soon = self._runtime.loop.call_soon(self._try_beat)
+
+    def resync(self, subject: str) -> None:
+        """Send the next heartbeat on a subject whole, because a recipient cannot follow."""
+        for subjects in [one for one in self._streams if subject in one]:
+            del self._streams[subjects]
+            self.beat_soon()
 
     async def beat(self, *, closing: bool = False) -> None:
         """Send a heartbeat now."""
+        self._beat(closing=closing)
+
+    def _beat(self, *, closing: bool) -> None:
+        runtime = self._runtime
         self._counter += 1
         self._last = self._compose(self._counter, closing)
-        for addressed in self._contacts.address(self._last):
-            await self._send(addressed)
+        # A stream is kept only if its heartbeat was sent.
+        streams, self._streams = self._streams, {}
+        for heartbeat, subjects in self._contacts.address(self._last):
+            stream = streams.get(subjects) or StreamWriter()
+            short = stream.shorten(heartbeat, runtime.clock.now_ms(), runtime.policy_epoch)
+            self._send(short, subjects)
+            self._streams[subjects] = stream
 
     def _compose(self, counter: int, closing: bool) -> Heartbeat:
         """The whole heartbeat. `Contacts` cuts it down for each recipient."""
@@ -93,27 +125,30 @@ class Heartbeats:
             counter=counter,
             heard={},
             routes=[bridge.checkpoint() for bridge in self._bridges.outgoing.values()],
-            reads=[str(use) for use in self._bridges.uses()],
+            reads=self._bridges.reads(),
             groups=self._voter.status(),
             start=runtime.start_record.raw if runtime.start_record is not None else b"",
             wrap=runtime.wrap_record,
             closing=closing,
         )
 
-    async def _send(self, addressed: Addressed) -> None:
+    def _send(self, short: Heartbeat | bytes, subjects: tuple[str, ...]) -> None:
+        data = short if isinstance(short, bytes) else self._seal(short)
+        for subject in subjects:
+            self._runtime.transport.send(subject, data)
+
+    def _seal(self, heartbeat: Heartbeat) -> bytes:
         runtime, own = self._runtime, self._runtime.identity.tag
         subject = runtime.subjects.node("h", own)
         # Sealed for the sender's own subject, so that all recipients get the same bytes.
         frame = runtime.sealer.seal_members(
             FrameKind.HEARTBEAT,
-            encode(addressed.heartbeat),
+            encode(heartbeat),
             hlc=runtime.clock.stamp(),
             policy_epoch=runtime.policy_epoch,
             subject=subject,
         )
-        data = introduce(runtime.identity, frame)
-        for to in [runtime.subjects.beat(own, tag) for tag in addressed.recipients] or [subject]:
-            await runtime.transport.publish(to, data)
+        return introduce(runtime.identity, frame)
 
     async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and sends none itself.
@@ -134,160 +169,6 @@ class Heartbeats:
         if self._job is None:
             return
         await end_jobs((self._job,))
-        with contextlib.suppress(TransportClosed, KeyMissing):
-            await self.beat(closing=True)
-
-
-class HeartbeatReceiver:
-    """Receives the heartbeats of other nodes, and applies what their senders are entitled to say."""
-
-    def __init__(self, runtime: Runtime, bridges: Bridges, clock_check: ClockCheck) -> None:
-        self._runtime = runtime
-        self._bridges = bridges
-        self._clock_check = clock_check
-        self._subscribed = False
-        self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
-        self._echo_ns: int | None = None
-
-    async def start(self) -> None:
-        """Subscribe. Idempotent."""
-        if not self._subscribed:
-            self._subscribed = True
-            for subject in self._subjects():
-                await self._runtime.transport.subscribe(subject, self._on_message)
-
-    def _subjects(self) -> list[str]:
-        """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""
-        subjects, own = self._runtime.subjects, self._runtime.identity.tag
-        voters = [voter.tag for voter in self._runtime.voters]
-        if self._runtime.quiet:
-            return [subjects.node("h", tag) for tag in voters]
-        if own in voters:
-            return [subjects.beats, subjects.beats_to(own)]
-        return [*(subjects.node("h", tag) for tag in (*voters, own)), subjects.beats_to(own)]
-
-    def echo_age_s(self) -> float | None:
-        """Seconds since one of our own heartbeats came back, which proves that our messages arrive. None if none did yet."""
-        return None if self._echo_ns is None else (self._runtime.clock.mono_ns() - self._echo_ns) / 1e9
-
-    def _on_message(self, message: Message) -> None:
-        runtime = self._runtime
-        try:
-            sender, incarnation, heartbeat = self._open(message)
-        except FrameRejected as error:
-            runtime.refusals.reject(error.reason, message.subject)
-            return
-        except KeyMissing:
-            runtime.refusals.reject("epoch", message.subject)
-            return
-        if runtime.is_ours(sender) and incarnation == runtime.graph.incarnation:
-            self._echo_ns = runtime.clock.mono_ns()
-        else:
-            self.apply(sender, incarnation, heartbeat)
-
-    def _open(self, message: Message) -> tuple[Identity, bytes, Heartbeat]:
-        runtime, subjects = self._runtime, self._runtime.subjects
-        introduced = Introduced.parse(message.data)
-        sender = runtime.directory.admit(introduced.identity)
-        if runtime.is_retired(sender):
-            raise FrameRejected("revoked", f"{sender.name} was retired")
-        theirs = subjects.node("h", sender.tag)
-        if message.subject not in (theirs, subjects.beat(sender.tag, runtime.identity.tag)):
-            raise FrameRejected("role", "a heartbeat on another node's subject")
-        try:
-            opened = runtime.opener.open_members(introduced.sealed, theirs)
-        except FrameRejected as error:
-            if error.reason in WRONG_TIME:
-                self._clock_check.suspect(sender)
-            raise
-        if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
-            raise FrameRejected("kind", "not this node's heartbeat")
-        self._read_bytes.spend(sender.tag, len(introduced.sealed), runtime.clock.mono_ns())
-        runtime.clock.witness(opened.header.hlc)
-        heartbeat = decode(opened.body, Heartbeat)
-        if heartbeat.name != sender.name:
-            raise FrameRejected("member", f"{sender.name} calls itself {heartbeat.name[:60]!r}")
-        return sender, opened.header.incarnation, heartbeat
-
-    def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
-        """Apply the heartbeat of another incarnation than ours."""
-        runtime = self._runtime
-        runtime.add_grants(sender, heartbeat.grants)
-        try:
-            heartbeat = self._entitled(sender, heartbeat)
-            self._apply_security(sender, incarnation, heartbeat)
-        except FrameRejected as error:
-            runtime.refusals.reject(error.reason, f"heartbeat of {sender.name}")
-            return
-        if runtime.is_ours(sender) and not runtime.quiet:
-            return
-        directory = runtime.directory
-        former, last = directory.incarnation(sender.tag), directory.last(sender.tag)
-        if directory.heard(sender.tag, incarnation, heartbeat) and former is not None:
-            self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
-        for checkpoint in heartbeat.routes:
-            bridge = self._bridges.incoming.get(checkpoint.address)
-            if bridge is not None:
-                bridge.on_checkpoint(Producer(sender.tag, incarnation), checkpoint)
-        if heartbeat.closing:
-            self._bridges.producer_ended(sender.tag, incarnation, clean=True)
-
-    def _entitled(self, sender: Identity, heartbeat: Heartbeat) -> Heartbeat:
-        """The heartbeat without what only others may say.
-
-        Only the owner of a route has its counters and schema, only a node that may use a route is its user, and only a voter
-        knows the state of the control log.
-
-        :raises FrameRejected: with reason `route` if it names something else than a route
-        """
-        claims = self._runtime.claims
-        owned = set(claims.owned(sender, (one.address for one in heartbeat.routes)))
-        return structs.replace(
-            heartbeat,
-            grants=[],
-            routes=[one for one in heartbeat.routes if one.address in owned],
-            reads=[str(use) for use in claims.used(sender, heartbeat.reads)],
-            groups=heartbeat.groups if sender.tag in self._runtime.voters_by_tag else [],
-        )
-
-    def _apply_security(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
-        """Apply what a heartbeat says of its sender's incarnation, wrapping key and frame counters.
-
-        :raises FrameRejected: if a record in it does not verify
-        """
-        runtime, opener = self._runtime, self._runtime.opener
-        if runtime.is_ours(sender) and heartbeat.start and runtime.start_record is not None:
-            life = incarnation.hex()
-            runtime.problems.report(
-                f"life {life}", f"ALARM: another process is this node, in its life {life}"
-            )
-        if heartbeat.start:
-            self._note_start(sender, incarnation, heartbeat.start)
-        if heartbeat.wrap:
-            runtime.directory.take_wrap(sender.tag, heartbeat.wrap)
-        floors = {Address.parse(one.address): (one.generation, one.frame_ctr) for one in heartbeat.routes}
-        opener.checkpoint(sender.tag, incarnation, floors)
-        hears_us = heartbeat.heard.get(runtime.identity.tag.hex()) == runtime.graph.incarnation
-        if hears_us and opener.replay.guarded:
-            opener.replay.prove(
-                sender.tag, incarnation, {address.digest: floor for address, floor in floors.items()}
-            )
-
-    def _note_start(self, sender: Identity, incarnation: bytes, raw: bytes) -> None:
-        starts = self._runtime.opener.starts
-        newest = starts.newest(sender.tag)
-        if newest is not None and newest.raw == raw:
-            return
-        record = StartRecord.parse(raw, cluster=self._runtime.context.cluster)
-        if record.node_pub != sender.node_pub or record.incarnation != incarnation:
-            raise FrameRejected("incarnation", "the start record of another incarnation")
-        starts.note(record, self._runtime.clock.mono_ms())
-
-    def note_silent(self) -> None:
-        """Note that producers which fell silent have ended without a clean stop."""
-        directory = self._runtime.directory
-        for tag in directory.tags():
-            heartbeat, incarnation = directory.last(tag), directory.incarnation(tag)
-            silent = heartbeat is not None and not heartbeat.closing and not directory.alive(tag)
-            if silent and incarnation is not None:
-                self._bridges.producer_ended(tag, incarnation, clean=False)
+        if self._runtime.transport.connected:
+            with contextlib.suppress(TransportClosed, KeyMissing):
+                await self.beat(closing=True)

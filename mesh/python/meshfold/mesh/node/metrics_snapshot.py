@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.node.heartbeats import HeartbeatReceiver
+from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.voter_services import VoterServices
 

@@ -201,7 +201,7 @@ class Node:
         """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
 
         :param contract: the delivery guarantee; only `at_most_once` is available
-        :param express: send each event at once, instead of waiting up to 1 ms for more events
+        :param express: never wait for more events. Otherwise events that follow a frame within 1 ms are sent together
         :param fence: for a request route: accept only writers with the token of the current leader
         :param flow: what happens when readers on other nodes that use `block` are slow. With `propagate` (the default) up to
             65,536 events wait here. Then the overflow rule applies: `drop_oldest` (the default) drops and counts events,

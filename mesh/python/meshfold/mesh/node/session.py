@@ -13,6 +13,7 @@ from collections.abc import Callable
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.bridge.resumption import Resumption
 from meshfold.mesh.bridge.retained_client import RetainedClient
 from meshfold.mesh.bridge.retained_server import RetainedServer
 from meshfold.mesh.context import Context
@@ -24,7 +25,8 @@ from meshfold.mesh.node.credentials import Credentials
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
-from meshfold.mesh.node.heartbeats import HeartbeatReceiver, Heartbeats
+from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
+from meshfold.mesh.node.heartbeats import Heartbeats
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.span_attributes import span_attributes
 from meshfold.mesh.node.voter_watch import VoterWatch
@@ -84,12 +86,13 @@ class Session:
 
         contacts = self.contacts = Contacts(runtime, bridges)
         self.heartbeats = Heartbeats(runtime, responder, bridges, contacts, voter)
-        receiver = self.heartbeat_receiver = HeartbeatReceiver(runtime, bridges, clock_check)
+        receiver = self.heartbeat_receiver = HeartbeatReceiver(runtime, bridges, clock_check, self.heartbeats)
         discovery = self.discovery = Discovery(
             runtime, requester, voters, bridges, contacts, self.heartbeats, receiver
         )
 
         self._retained = RetainedClient(requester, runtime.directory)
+        self._resumption = Resumption(runtime, requester, responder, bridges)
         RetainedServer(runtime, responder, bridges)
         self.bridge_factory = BridgeFactory(
             runtime, bridges, policy_sync, voters, self._retained, contacts, discovery
@@ -165,6 +168,7 @@ class Session:
         runtime = self.runtime
         self._payloads.close()
         await self._retained.close()
+        await self._resumption.close()
         self.bridges.freeze_uses()
         await self.discovery.close()
         await self.bridges.close(runtime.problems)
@@ -172,8 +176,8 @@ class Session:
         await self._voter_watch.close()
         await self.credentials.close()
         await self.voter.stop()
-        if runtime.transport.connected:
-            await self.heartbeats.close()
+        await self.heartbeats.close()
+        await self.heartbeat_receiver.close()
         await self.responder.close()
         await runtime.transport.close()
         await runtime.audit.close()

@@ -20,7 +20,7 @@ __all__ = ("Directory", "Member")
 #: Seconds between two heartbeats. A member that missed five of them counts as gone.
 HEARTBEAT_S = 0.5
 MEMBER_TIMEOUT_S = 2.5
-MEMBERS_MAX = 4096
+MEMBERS_MAX = 16_384
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,10 @@ class Directory:
         self._pinned: set[bytes] = set()
         self._seen: dict[bytes, _Seen] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
+        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users
+        self._naming: dict[str, set[bytes]] = {}
+        #: rises when a node appears, returns, ends, or names other routes
+        self.revision = 0
 
     def pin(self, raw: bytes) -> Identity:
         """Add an identity from this node's own folder: its own, or a voter's.
@@ -154,11 +158,35 @@ class Directory:
                 heartbeat = structs.replace(
                     heartbeat, routes=last.heartbeat.routes, reads=last.heartbeat.reads
                 )
+        if last is None or fresh or heartbeat.closing or now_ns - last.at_mono_ns > MEMBER_TIMEOUT_S * 1e9:
+            self.revision += 1
+        before = None if last is None else last.heartbeat
+        if before is None or before.routes is not heartbeat.routes or before.reads is not heartbeat.reads:
+            self._index(tag, _named(before), _named(heartbeat))
         self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, heartbeat.closing, routes_ns)
         return fresh
 
+    def _index(self, tag: bytes, before: set[str], now: set[str]) -> None:
+        self.revision += before != now
+        for name in now - before:
+            self._naming.setdefault(name, set()).add(tag)
+        for name in before - now:
+            self._naming[name].remove(tag)
+            if not self._naming[name]:
+                del self._naming[name]
+
+    def owners(self, address: str) -> list[bytes]:
+        """The tags of the living nodes that share a route."""
+        return [tag for tag in self._naming.get(address, ()) if self.alive(tag)]
+
+    def users(self, form: str, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
+        """The tags of the nodes that use a route in one form, were heard within a time, and have not closed."""
+        tags = self._naming.get(f"{form} {address}")
+        return [tag for tag in tags if not self.gone(tag, within_s)] if tags else []
+
     def forget(self, tag: bytes) -> None:
         """Drop the heartbeat of a node. Its identity stays."""
+        self._index(tag, _named(self.last(tag)), set())
         self._seen.pop(tag, None)
 
     def last(self, tag: bytes) -> Heartbeat | None:
@@ -214,3 +242,7 @@ class Directory:
 
     def _age_s(self, seen: _Seen) -> float:
         return (self._clock.mono_ns() - seen.at_mono_ns) / 1e9
+
+
+def _named(heartbeat: Heartbeat | None) -> set[str]:
+    return set() if heartbeat is None else {*heartbeat.reads, *(one.address for one in heartbeat.routes)}

@@ -26,8 +26,9 @@ __all__ = ("HardenedClient", "NoTlsOffered")
 #: Bytes of commands that wait for nats-py.
 READ_BYTES = 32 * 1024
 #: Bytes that may wait for the socket. Above the first number publishers wait, above the second messages are dropped.
+#: The chunks of the largest event, 64 MiB, fit between them.
 UNSENT_BYTES = 8 * 1024 * 1024
-UNSENT_BYTES_MAX = 4 * UNSENT_BYTES
+UNSENT_BYTES_MAX = 10 * UNSENT_BYTES
 #: Seconds before the next address of a host name is tried, without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S = 0.25
 

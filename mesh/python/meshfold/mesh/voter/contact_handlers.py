@@ -7,7 +7,8 @@ Counters, other grants and other uses are shown to nobody.
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final, NamedTuple
+from itertools import product
+from typing import Any, Final
 
 from meshfold.core import Address
 from meshfold.core.model.registry import Action
@@ -16,7 +17,7 @@ from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.authorization import grants_about, require_action
 from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.route_claims import RouteUse
+from meshfold.mesh.runtime.route_claims import USES, RouteUse
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.security import Identity
@@ -27,12 +28,6 @@ __all__ = ("ContactHandlers",)
 PAGE_MAX: Final = 500
 #: After this time a voter that started has heard every living node.
 WARM_UP_S: Final = 2.5 * HEARTBEAT_S
-
-
-class _Living(NamedTuple):
-    identity: Identity
-    owned: set[str]
-    uses: list[RouteUse]
 
 
 class ContactHandlers:
@@ -54,15 +49,22 @@ class ContactHandlers:
         responder.answers("contacts", self.contacts)
         responder.answers("alive", self.alive)
 
-    def _living(self) -> list[_Living]:
+    def _living(self) -> list[Identity]:
         """Every living node, this one first."""
+        return [self._runtime.identity, *self._runtime.directory.present()]
+
+    def _concerned(self, owns: set[str], uses: set[str]) -> dict[bytes, list[RouteUse]]:
+        """The living users of some routes and the owners of others, with these routes. The form of an owner is empty."""
         directory = self._runtime.directory
-        found = [_Living(self._runtime.identity, set(self._bridges.outgoing), self._bridges.uses())]
-        for tag in directory.tags():
-            identity, last = directory.lookup(tag), directory.last(tag)
-            if identity is not None and last is not None and directory.alive(tag):
-                uses = [RouteUse.parse(text) for text in last.reads]
-                found.append(_Living(identity, {route.address for route in last.routes}, uses))
+        ours = [use for use in self._bridges.uses() if use.address in owns]
+        ours += [RouteUse("", address) for address in uses if address in self._bridges.outgoing]
+        found = {self._runtime.identity.tag: ours} if ours else {}
+        for address in uses:
+            for tag in directory.owners(address):
+                found.setdefault(tag, []).append(RouteUse("", address))
+        for address, form in product(sorted(owns), USES):
+            for tag in directory.users(form, address):
+                found.setdefault(tag, []).append(RouteUse(form, address))
         return found
 
     async def contacts(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
@@ -74,18 +76,16 @@ class ContactHandlers:
         owns = set(runtime.claims.owned(sender, map(str, args.get("owns", ()))))
         uses = {use.address for use in runtime.claims.used(sender, args.get("uses", ()))}
         rows = []
-        for living in self._living():
-            owned = living.owned & uses
-            used = [use for use in living.uses if use.address in owns]
-            if living.identity.tag == sender.tag or not (owned or used):
+        for tag, routes in self._concerned(owns, uses).items():
+            identity = runtime.directory.lookup(tag)
+            if identity is None or tag == sender.tag:
                 continue
-            addresses = [Address.parse(one) for one in {*owned, *(use.address for use in used)}]
-            grants = grants_about(runtime.book.grants_of(living.identity.tag), addresses)
+            grants = grants_about(runtime.book.grants_of(tag), [Address.parse(one.address) for one in routes])
             rows.append(
                 {
-                    "identity": living.identity.raw.hex(),
+                    "identity": identity.raw.hex(),
                     "grants": [raw.hex() for raw in grants],
-                    "uses": [str(use) for use in used],
+                    "uses": [str(use) for use in routes if use.form],
                 }
             )
         return {"contacts": rows}
@@ -108,7 +108,7 @@ class ContactHandlers:
                 found = self._find(name, which)
             return {"members": [one.raw.hex() for one in found], "next": ""}
         await self._warm_up()
-        everyone = sorted((living.identity for living in self._living()), key=lambda one: one.tag)
+        everyone = sorted(self._living(), key=lambda one: one.tag)
         page = [one for one in everyone if one.tag.hex() > after][: PAGE_MAX + 1]
         more = len(page) > PAGE_MAX
         page = page[:PAGE_MAX]
@@ -132,8 +132,7 @@ class ContactHandlers:
         ]
 
     def _find(self, name: str, which: str) -> list[Identity]:
-        identities = [living.identity for living in self._living()]
-        found = [one for one in identities if one.name == name or one.tag.hex() == which]
+        found = [one for one in self._living() if one.name == name or one.tag.hex() == which]
         if not found and name:
             # A member may be silent, or send no heartbeats. The sender finds out by sending it a query.
             member = self._members.by_name(name)

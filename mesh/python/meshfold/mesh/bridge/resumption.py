@@ -1,0 +1,118 @@
+"""Continues shared routes after the connection to the broker was lost, without a gap.
+
+While the connection is down, events wait in the taps. When it is back, each reader is asked for the last event that it has. Its
+answer also shows that it has subscribed again. Then the frames that a reader lacks are sent again, and after them the events that
+waited. A route waits `HOLD_S` for readers that do not answer. These count what they miss as `link_loss`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final
+
+import msgspec
+from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.ports import TransportEvent
+from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.bridge.catch_up import Producer
+from meshfold.mesh.bridge.outgoing import OutgoingBridge
+from meshfold.mesh.bridge.sent_frames import KEPT_MS, SentFrame
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.route_claims import RouteUse
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
+
+__all__ = ("Resumption",)
+
+#: Seconds that a route waits for its readers after the connection is back.
+HOLD_S: Final = 5.0
+#: Timeout of one query, and the pause before the next one, in seconds.
+ASK_S: Final = 2.0
+PAUSE_S: Final = 0.1
+
+#: The last event of each route at one reader, by `FORM ADDRESS`.
+_Positions = dict[str, int]
+
+
+class Resumption:
+    """Holds and resumes the outgoing bridges of one node, and answers other nodes that do the same."""
+
+    def __init__(
+        self, runtime: Runtime, requester: Requester, responder: Responder, bridges: Bridges
+    ) -> None:
+        self._runtime = runtime
+        self._requester = requester
+        self._bridges = bridges
+        #: the bridges that are held, and the tags of their readers
+        self._held: dict[OutgoingBridge, set[bytes]] = {}
+        self._job: asyncio.Task[None] | None = None
+        runtime.transport.on_event(self._on_transport_event)
+        responder.answers("positions", self.answer)
+
+    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `positions`: the last event that is here of each route of the sender."""
+        producer = Producer(sender.tag, bytes.fromhex(args["incarnation"]))
+        found = {bridge.use: bridge.position(producer) for bridge in self._bridges.incoming.values()}
+        return {use: seq for use, seq in found.items() if seq is not None}
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if event.kind == "disconnected":
+            self._hold()
+        elif event.kind == "connected" and not self._runtime.transport.narrow:
+            self._bridges.wake()
+            if self._held and self._job is None:
+                self._job = self._runtime.loop.create_task(self._resume())
+
+    def _hold(self) -> None:
+        if self._job is not None:
+            self._job.cancel()
+            self._job = None
+        directory = self._runtime.directory
+        for address, bridge in self._bridges.outgoing.items():
+            bridge.hold()
+            readers = (tag for form in "dm" for tag in directory.users(form, address, KEPT_MS / 1000))
+            self._held.setdefault(bridge, set()).update(readers)
+
+    async def _resume(self) -> None:
+        sent = self._bridges.sent.by_subject(self._runtime.clock.now_ms())
+        async with asyncio.TaskGroup() as group:
+            readers = {tag for tags in self._held.values() for tag in tags}
+            asked = {tag: group.create_task(self._positions(tag)) for tag in readers}
+            for bridge, tags in self._held.items():
+                group.create_task(self._resume_one(bridge, [asked[tag] for tag in tags], sent))
+
+    async def _positions(self, tag: bytes) -> _Positions:
+        """Ask a reader until it answers. Empty if it does not in time, or not properly."""
+        reader, args = (
+            self._runtime.directory.lookup(tag),
+            {"incarnation": self._runtime.graph.incarnation.hex()},
+        )
+        with contextlib.suppress(TimeoutError, MeshfoldError, msgspec.ValidationError):
+            async with asyncio.timeout(HOLD_S):
+                while reader is not None:
+                    with contextlib.suppress(TransportTimeout):
+                        answer = await self._requester.ask(reader, "positions", args, ASK_S)
+                        return msgspec.convert(answer, _Positions)
+                    await asyncio.sleep(PAUSE_S)
+        return {}
+
+    async def _resume_one(
+        self, bridge: OutgoingBridge, asked: list[asyncio.Task[_Positions]], sent: dict[str, list[SentFrame]]
+    ) -> None:
+        answers = [await one for one in asked]
+        missing: list[SentFrame] = []
+        for form in "dm":
+            use = str(RouteUse(form, bridge.route.address))
+            least = min((answer[use] for answer in answers if use in answer), default=None)
+            frames = sent.get(self._runtime.subjects.route(form, bridge.route.addr), [])
+            missing += [frame for frame in frames if least is not None and frame.last_seq > least]
+        del self._held[bridge]
+        with contextlib.suppress(TransportClosed):
+            bridge.resume(missing)
+
+    async def close(self) -> None:
+        """Wait for a resumption that is under way, so that the last events reach the readers."""
+        if self._job is not None:
+            await asyncio.wait((self._job,))

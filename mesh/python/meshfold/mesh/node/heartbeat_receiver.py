@@ -1,0 +1,311 @@
+"""Receives the heartbeats of other nodes, and applies what their senders are entitled to say.
+
+What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change. Changes and pulses
+name no new routes, so they need no such check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from typing import Final
+
+from meshfold.core import Address
+from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
+from meshfold.core.model.registry import FrameKind
+from meshfold.core.ports import Message, Subscribed, TransportEvent
+from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.bridge.catch_up import Producer
+from meshfold.mesh.node.heartbeat_stream import PULSE, RESYNC, StreamReader
+from meshfold.mesh.node.heartbeats import Heartbeats
+from meshfold.mesh.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode
+from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.rpc.sealed_messages import Introduced
+from meshfold.mesh.runtime.route_claims import KNOWN_S, RouteUse
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Header, Identity, StartRecord
+from meshfold.security.allowance import Allowance
+from msgspec import structs
+
+__all__ = ("HeartbeatReceiver",)
+
+#: Reasons for which a frame is refused whose stamp is too far from our clock.
+WRONG_TIME: Final = frozenset(("clock", "age"))
+#: Bytes of heartbeats that are decoded of one node: at once, and again each second. Decoding takes longer than sending a copy. Twice
+#: the largest heartbeats fit, and many at once while a node begins to share its routes.
+READ_BYTES_MAX: Final = 32 * 1024 * 1024
+READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
+
+
+@dataclass(slots=True)
+class _Followed:
+    """The heartbeats on one subject."""
+
+    sender: Identity
+    incarnation: bytes
+    stream: StreamReader
+    #: bytes of the whole heartbeat; 0 while it is applied
+    size: int
+    #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts; None if it was not
+    standing: object = None
+    until_ms: int = 0
+
+
+class HeartbeatReceiver:
+    """Receives the heartbeats of one node."""
+
+    def __init__(
+        self, runtime: Runtime, bridges: Bridges, clock_check: ClockCheck, heartbeats: Heartbeats
+    ) -> None:
+        self._runtime = runtime
+        self._bridges = bridges
+        self._clock_check = clock_check
+        self._heartbeats = heartbeats
+        self._subscriptions: dict[str, Subscribed] = {}
+        self._subscribing = asyncio.Lock()
+        self._jobs = BackgroundTasks()
+        #: by subject: at most three for each member of the directory
+        self._followed: dict[str, _Followed] = {}
+        self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
+        self._echo_ns: int | None = None
+        runtime.transport.on_event(self._on_transport_event)
+
+    async def start(self) -> None:
+        """Subscribe to what a node of this role receives, and to nothing else. Idempotent."""
+        async with self._subscribing:
+            wanted = self._subjects()
+            for subject in sorted(wanted - self._subscriptions.keys()):
+                self._subscriptions[subject] = await self._runtime.transport.subscribe(
+                    subject, self._on_message
+                )
+            for subject in self._subscriptions.keys() - wanted:
+                await self._subscriptions.pop(subject).close()
+
+    async def close(self) -> None:
+        """Change no more subscriptions."""
+        await self._jobs.close()
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        # A node logs in again when it becomes a voter, or stops being one.
+        if (
+            event.kind == "connected"
+            and self._subscriptions
+            and self._subscriptions.keys() != self._subjects()
+        ):
+            self._jobs.start(self.start())
+
+    def _subjects(self) -> set[str]:
+        """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""
+        subjects, own = self._runtime.subjects, self._runtime.identity.tag
+        if self._runtime.quiet:
+            return {subjects.voter_beats}
+        if self._runtime.is_voter:
+            return {subjects.beats, subjects.beats_to(own)}
+        return {subjects.voter_beats, subjects.node("h", own), subjects.beats_to(own)}
+
+    def echo_age_s(self) -> float | None:
+        """Seconds since one of our own heartbeats came back, which proves that our messages arrive. None if none did yet."""
+        return None if self._echo_ns is None else (self._runtime.clock.mono_ns() - self._echo_ns) / 1e9
+
+    def _on_message(self, message: Message) -> None:
+        try:
+            if message.data.startswith(PULSE):
+                self._on_pulse(message)
+            elif message.data.startswith(RESYNC):
+                self._heartbeats.resync(message.data[len(RESYNC) :].decode(errors="replace"))
+            else:
+                self._on_signed(message)
+        except FrameRejected as error:
+            self._runtime.refusals.reject(error.reason, message.subject)
+        except KeyMissing:
+            self._runtime.refusals.reject("epoch", message.subject)
+
+    def _on_pulse(self, message: Message) -> None:
+        runtime, followed = self._runtime, self._followed.get(message.subject)
+        now_ms, mono_ms = runtime.clock.now_ms(), runtime.clock.mono_ms()
+        if followed is None or not followed.stream.take_pulse(message.data, now_ms):
+            self._ask_for_whole(message.subject)
+            return
+        if runtime.is_retired(followed.sender):
+            raise FrameRejected("revoked", f"{followed.sender.name} was retired")
+        try:
+            runtime.opener.starts.check(
+                followed.sender.tag, followed.incarnation, now_ms << 16, now_ms, mono_ms
+            )
+        except FrameRejected:
+            # Only a signed stamp shows whether the pulse was late, or a clone runs.
+            self._ask_for_whole(message.subject)
+        else:
+            self._advance(followed, [], mono_ms)
+
+    def _on_signed(self, message: Message) -> None:
+        sender, header, heartbeat = self._open(message)
+        followed, signed_ms = self._followed.get(message.subject), header.hlc >> 16
+        if followed is not None and followed.incarnation != header.incarnation:
+            followed = None
+        if not heartbeat.base:
+            stream = StreamReader(heartbeat, signed_ms)
+            followed = self._followed[message.subject] = _Followed(sender, header.incarnation, stream, 0)
+        elif followed is None or not followed.stream.take_changes(heartbeat, signed_ms):
+            self._ask_for_whole(message.subject)
+            return
+        self._advance(followed, heartbeat.routes, self._runtime.clock.mono_ms())
+        followed.size = followed.size or len(message.data)
+        if heartbeat.closing:
+            del self._followed[message.subject]
+
+    def _ask_for_whole(self, subject: str) -> None:
+        """Ask the sender on a subject for a whole heartbeat. That needs no signature: it changes nothing but the size."""
+        runtime, subjects = self._runtime, self._runtime.subjects
+        with contextlib.suppress(TransportClosed):
+            to = subjects.beat(runtime.identity.tag, subjects.sender_of_beat(subject))
+            runtime.transport.send(to, RESYNC + subject.encode())
+
+    def _advance(self, followed: _Followed, changed: list[Checkpoint], mono_ms: int) -> None:
+        """Apply the newest heartbeat of a stream."""
+        runtime, sender, incarnation = self._runtime, followed.sender, followed.incarnation
+        heartbeat = followed.stream.heartbeat
+        if incarnation == runtime.graph.incarnation and runtime.is_ours(sender):
+            self._echo_ns = mono_ms * 1_000_000
+            return
+        entitled = mono_ms < followed.until_ms and followed.standing == runtime.book.standing_of(sender.tag)
+        if entitled and (not heartbeat.groups or sender.tag in runtime.voters_by_tag):
+            if changed:
+                runtime.opener.checkpoint(sender.tag, incarnation, _floors(changed))
+            self._take(sender, incarnation, heartbeat)
+            return
+        # The checks take as long as for the whole heartbeat, however short this message was.
+        self._read_bytes.spend(sender.tag, followed.size, runtime.clock.mono_ns())
+        complete = self.apply(sender, incarnation, heartbeat)
+        followed.standing = runtime.book.standing_of(sender.tag) if complete else None
+        followed.until_ms = mono_ms + int(KNOWN_S * 1000)
+
+    def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
+        runtime, subjects = self._runtime, self._runtime.subjects
+        introduced = Introduced.parse(message.data)
+        sender = runtime.directory.admit(introduced.identity)
+        if runtime.is_retired(sender):
+            raise FrameRejected("revoked", f"{sender.name} was retired")
+        theirs = subjects.node("h", sender.tag)
+        if subjects.sender_of_beat(message.subject) != sender.tag:
+            raise FrameRejected("role", "a heartbeat on another node's subject")
+        try:
+            opened = runtime.opener.open_members(introduced.sealed, theirs)
+        except FrameRejected as error:
+            if error.reason in WRONG_TIME:
+                self._clock_check.suspect(sender)
+            raise
+        if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
+            raise FrameRejected("kind", "not this node's heartbeat")
+        self._read_bytes.spend(sender.tag, len(introduced.sealed), runtime.clock.mono_ns())
+        runtime.clock.witness(opened.header.hlc)
+        heartbeat = decode(opened.body, Heartbeat)
+        if heartbeat.name != sender.name:
+            raise FrameRejected("member", f"{sender.name} calls itself {heartbeat.name[:60]!r}")
+        return sender, opened.header, heartbeat
+
+    def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
+        """Check and apply the heartbeat of another incarnation than ours. Return whether all of it was accepted."""
+        runtime = self._runtime
+        runtime.add_grants(sender, heartbeat.grants)
+        try:
+            entitled = self._entitled(sender, heartbeat)
+            self._apply_security(sender, incarnation, entitled)
+        except FrameRejected as error:
+            runtime.refusals.reject(error.reason, f"heartbeat of {sender.name}")
+            return False
+        if runtime.is_ours(sender) and not runtime.quiet:
+            return False
+        if self._is_new_user(sender, incarnation, entitled):
+            self._heartbeats.beat_soon()
+        self._take(sender, incarnation, entitled)
+        return entitled == heartbeat and all(runtime.book.has(sender.tag, raw) for raw in heartbeat.grants)
+
+    def _is_new_user(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
+        """Whether the sender has begun to use one of our routes, and so waits for our heartbeat."""
+        directory = self._runtime.directory
+        last = directory.last(sender.tag) if directory.incarnation(sender.tag) == incarnation else None
+        new = set(heartbeat.reads).difference(last.reads if last is not None else ())
+        return any(RouteUse.parse(text).address in self._bridges.outgoing for text in new)
+
+    def _take(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
+        """Pass a checked heartbeat to the directory and the bridges."""
+        directory, incoming = self._runtime.directory, self._bridges.incoming
+        former, last = directory.incarnation(sender.tag), directory.last(sender.tag)
+        if directory.heard(sender.tag, incarnation, heartbeat) and former is not None:
+            self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
+        if incoming:
+            producer = Producer(sender.tag, incarnation)
+            for checkpoint in heartbeat.routes:
+                bridge = incoming.get(checkpoint.address)
+                if bridge is not None:
+                    bridge.on_checkpoint(producer, checkpoint)
+        if heartbeat.closing:
+            self._bridges.producer_ended(sender.tag, incarnation, clean=True)
+
+    def _entitled(self, sender: Identity, heartbeat: Heartbeat) -> Heartbeat:
+        """The heartbeat without what only others may say.
+
+        Only the owner of a route has its counters and schema, only a node that may use a route is its user, and only a voter
+        knows the state of the control log.
+
+        :raises FrameRejected: with reason `route` if it names something else than a route
+        """
+        claims = self._runtime.claims
+        owned = set(claims.owned(sender, (one.address for one in heartbeat.routes)))
+        return structs.replace(
+            heartbeat,
+            routes=[one for one in heartbeat.routes if one.address in owned],
+            reads=[str(use) for use in claims.used(sender, heartbeat.reads)],
+            groups=heartbeat.groups if sender.tag in self._runtime.voters_by_tag else [],
+        )
+
+    def _apply_security(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
+        """Apply what a heartbeat says of its sender's incarnation, wrapping key and frame counters.
+
+        :raises FrameRejected: if a record in it does not verify
+        """
+        runtime, opener = self._runtime, self._runtime.opener
+        if runtime.is_ours(sender) and heartbeat.start and runtime.start_record is not None:
+            life = incarnation.hex()
+            runtime.problems.report(
+                f"life {life}", f"ALARM: another process is this node, in its life {life}"
+            )
+        if heartbeat.start:
+            self._note_start(sender, incarnation, heartbeat.start)
+        if heartbeat.wrap:
+            runtime.directory.take_wrap(sender.tag, heartbeat.wrap)
+        floors = _floors(heartbeat.routes)
+        opener.checkpoint(sender.tag, incarnation, floors)
+        hears_us = heartbeat.heard.get(runtime.identity.tag.hex()) == runtime.graph.incarnation
+        if hears_us and opener.replay.guarded:
+            opener.replay.prove(
+                sender.tag, incarnation, {address.digest: floor for address, floor in floors.items()}
+            )
+
+    def _note_start(self, sender: Identity, incarnation: bytes, raw: bytes) -> None:
+        starts = self._runtime.opener.starts
+        newest = starts.newest(sender.tag)
+        if newest is not None and newest.raw == raw:
+            return
+        record = StartRecord.parse(raw, cluster=self._runtime.context.cluster)
+        if record.node_pub != sender.node_pub or record.incarnation != incarnation:
+            raise FrameRejected("incarnation", "the start record of another incarnation")
+        starts.note(record, self._runtime.clock.mono_ms())
+
+    def note_silent(self) -> None:
+        """Note that producers which fell silent have ended without a clean stop."""
+        directory = self._runtime.directory
+        for tag in directory.tags():
+            heartbeat, incarnation = directory.last(tag), directory.incarnation(tag)
+            silent = heartbeat is not None and not heartbeat.closing and not directory.alive(tag)
+            if silent and incarnation is not None:
+                self._bridges.producer_ended(tag, incarnation, clean=False)
+
+
+def _floors(routes: list[Checkpoint]) -> dict[Address, tuple[int, int]]:
+    """The frame counters of the routes on which something was sent."""
+    sent = (one for one in routes if one.generation or one.frame_ctr)
+    return {Address.parse(one.address): (one.generation, one.frame_ctr) for one in sent}

@@ -1,0 +1,80 @@
+"""A broker that is killed and started again loses no event that fits in the buffers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.transport.client import HardenedClient
+from waiting import POLL_S, WAIT_S, until
+
+LEVEL = route("edge", "line", "level", schema=Schema.int())
+RATE_HZ = 2000
+
+
+@pytest.mark.parametrize("outage_s", [0.2, pytest.param(20, marks=pytest.mark.slow)])
+async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, outage_s: float
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.bridge.resumption.HOLD_S", WAIT_S)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
+        shared = await edge.share(LEVEL).ready(WAIT_S)
+        seen: dict[str, list[int]] = {"hub": [], "panel": []}
+        hub.graph.observe(LEVEL, lambda event: seen["hub"].append(event.value))
+        panel.graph.observe(LEVEL, lambda event: seen["panel"].append(event.value))
+        bridges = [await node.read(LEVEL).ready(WAIT_S) for node in (hub, panel)]
+        await until(lambda: len(edge.session.runtime.directory.users("d", LEVEL.address)) == 2)
+        loop = asyncio.get_running_loop()
+
+        async def publish(seconds: float) -> None:
+            begun_s = loop.time()
+            for number in range(int(seconds * RATE_HZ)):
+                edge.graph.publish(LEVEL, edge.graph.flow.published(LEVEL))
+                if number > (loop.time() - begun_s) * RATE_HZ:
+                    await asyncio.sleep(POLL_S)
+
+        late, connect = asyncio.Event(), HardenedClient._connect_to_server
+
+        async def panel_is_late(client: HardenedClient, server: object) -> None:
+            if client.options["name"] == "panel":
+                await late.wait()
+            await connect(client, server)
+
+        monkeypatch.setattr(HardenedClient, "_connect_to_server", panel_is_late)
+        await publish(0.05)
+        assert mesh.server is not None
+        # What is sent to the stopped server dies with it.
+        os.kill(mesh.server.pid, signal.SIGSTOP)
+        await publish(0.05)
+        await until(lambda: shared.counters["pending"] == 0)
+        os.kill(mesh.server.pid, signal.SIGKILL)
+        await publish(outage_s)
+        mesh.restart_server()
+        await until(lambda: all(node.transport.counters().get("reconnects") for node in (edge, hub)))
+        await publish(0.1)
+        late.set()
+        wanted = list(range(edge.graph.flow.published(LEVEL)))
+        await until(lambda: all(got[-1:] == wanted[-1:] for got in seen.values()))
+        assert seen == {"hub": wanted, "panel": wanted}
+        assert [bridge.counters["dropped"] for bridge in bridges] == [{}, {}]
+        assert shared.counters["repeated"] > 0
+        assert not any(node.session.runtime.refusals.rejected["replay"] for node in (hub, panel))
+
+
+async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_time(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.bridge.resumption.HOLD_S", 0.2)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
+        await edge.share(LEVEL).ready(WAIT_S)
+        for node in (hub, panel):
+            await node.read(LEVEL).ready(WAIT_S)
+        await panel.transport.close()
+        mesh.restart_server()
+        await until(lambda: all(node.transport.counters().get("reconnects") for node in (edge, hub)))
+        edge.graph.publish(LEVEL, 1)
+        await until(lambda: hub.graph.latest(LEVEL))
