@@ -38,7 +38,7 @@ def render(document: dict[str, Any]) -> Screen:
         ),
         Text(f"account  {unexplained} unexplained", style="red" if unexplained else "green"),
         *(
-            Text(f"refused  {one['node']}: {one['action']} on {one['route']}", style="yellow")
+            Text(f"refused  {one['node']}: {one['action']} on {one['route'] or 'the mesh'}", style="yellow")
             for one in document["refused"][:3]
         ),
     ]
