@@ -35,6 +35,7 @@ use vectorized::Execution;
 use waiting::Waiting;
 
 mod adopt;
+mod backlog;
 mod bound;
 mod credit;
 mod defer;
@@ -273,6 +274,8 @@ pub struct Engine {
     /// Mailboxes that have entries for their sinks.
     mail: VecDeque<u32>,
     held: Held,
+    /// Stages whose results wait for credit, as (node, stage).
+    backlogs: VecDeque<(u32, usize)>,
     /// Events that the caller has to write to disk.
     spills: VecDeque<(u32, Arc<Event>)>,
     /// Edges and nodes that ended with their routes. The caller still has to drop what it keeps for them.
@@ -317,6 +320,7 @@ impl Engine {
             turn_reserved: None,
             mail: VecDeque::new(),
             held: Held::default(),
+            backlogs: VecDeque::new(),
             spills: VecDeque::new(),
             gone: Vec::new(),
             now: 0,

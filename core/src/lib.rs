@@ -23,5 +23,7 @@ pub mod payload;
 pub mod registry;
 pub mod ring;
 pub mod taint;
+mod template;
 pub mod trace;
 pub mod value;
+mod zone;

@@ -98,7 +98,25 @@ impl fmt::Debug for Object {
     }
 }
 
+/// In place of the index of a route: the payload was encoded for the route that it is sent to.
+const ANY_ROUTE: u32 = u32::MAX;
+
 impl Value {
+    /// Make a text.
+    pub fn text(text: &str) -> Self {
+        Self::Str(text.into())
+    }
+
+    /// Make an int from a size or an index.
+    pub fn count(count: usize) -> Self {
+        Self::Int(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    /// Make a result that is already encoded for its route.
+    pub fn encoded(payload: Payload) -> Self {
+        Self::Encoded(payload, ANY_ROUTE, false)
+    }
+
     /// Return the value that operators use.
     pub fn plain(&self) -> &Self {
         match self {
@@ -148,7 +166,9 @@ impl Value {
     pub fn encode(&self, codec: Codec, route: usize) -> Option<Payload> {
         #[allow(clippy::cast_precision_loss, reason = "checked to be exact")]
         match (codec, self.plain()) {
-            (_, Self::Encoded(payload, of, _)) if *of as usize == route => Some(payload.clone()),
+            (_, Self::Encoded(payload, of, _)) if *of as usize == route || *of == ANY_ROUTE => {
+                Some(payload.clone())
+            }
             (Codec::Float, Self::Float(float)) => Some(Payload::eight(float.to_le_bytes())),
             (Codec::Float, Self::Int(int)) if int.unsigned_abs() <= 1 << 53 => {
                 Some(Payload::eight((*int as f64).to_le_bytes()))

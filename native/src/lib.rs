@@ -83,7 +83,8 @@ mod _native {
     use crate::many::publish_all;
     #[pymodule_export]
     use crate::nodes::{
-        install_operator, keep_transcript, load_operator, operators, save_operator, transcript,
+        check_stage, install_operator, keep_transcript, load_operator, operators, run_timers,
+        save_operator, transcript,
     };
     #[pymodule_export]
     use crate::queue::{Batch, Queue};

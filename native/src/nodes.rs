@@ -183,6 +183,27 @@ pub(crate) fn install_operator(
     graph.install_node(py, spec, &routes, functions, observer)
 }
 
+/// Return why the engine would refuse a stage with this JSON configuration, or None.
+#[pyfunction]
+pub(crate) fn check_stage(kind: &str, config: &str) -> Option<String> {
+    match serde_json::from_str(config) {
+        Ok(config) => meshfold_core::operator::build(kind, &config)
+            .err()
+            .map(|why| why.0),
+        Err(why) => Some(why.to_string()),
+    }
+}
+
+/// Start or pause the timers of an operator. After starting them, call `advance`.
+#[pyfunction]
+pub(crate) fn run_timers(py: Python<'_>, graph: &GraphBase, id: u32, run: bool) -> PyResult<()> {
+    let now = graph.clock.now(py)?;
+    let engine = &mut graph.state().engine;
+    engine.read_clocks(now);
+    engine.run_timers(id, run);
+    Ok(())
+}
+
 /// Return all operators with their stages, routes and counters, in the order they were installed.
 #[pyfunction]
 pub(crate) fn operators(py: Python<'_>, graph: &GraphBase) -> PyResult<Vec<OperatorInfo>> {

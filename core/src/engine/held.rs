@@ -95,6 +95,7 @@ impl Engine {
                 }
             }
         }
+        self.send_backlog();
         !self.idle()
     }
 }

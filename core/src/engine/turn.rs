@@ -149,7 +149,7 @@ impl Engine {
                 let Some((route, event)) = self.input.pop_front() else {
                     match self.deliver_mail() {
                         Some(step) => return step,
-                        None if self.input.is_empty() => return Step::Idle,
+                        None if self.input.is_empty() && !self.send_backlog() => return Step::Idle,
                         None => continue,
                     }
                 };
@@ -349,7 +349,9 @@ impl Engine {
         for why in out.failures.drain(..) {
             self.fail(id, why);
         }
-        for (side, item) in out.items.drain(..).rev() {
+        self.note_backlog(id, stage, &mut out);
+        let below = self.stack.len();
+        for (side, item) in out.items.drain(..) {
             if side == MAIN {
                 self.stack.push(Work {
                     node: id,
@@ -361,6 +363,8 @@ impl Engine {
                 self.give_side(id, stage, side, item);
             }
         }
+        // The item pushed last is processed first.
+        self.stack[below..].reverse();
         self.out = out;
     }
 
@@ -616,6 +620,7 @@ impl Engine {
             self.out = out;
             self.spill(id, stage);
         }
+        self.send_backlog();
         self.due = self.deadline().unwrap_or(i64::MAX);
     }
 }

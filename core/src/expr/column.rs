@@ -41,6 +41,7 @@ impl Expr {
             Self::Value => {
                 Some(chunk.values.clone()).filter(|column| matches!(column, Column::Floats(_)))
             }
+            Self::Literal(Value::Int(_)) => None,
             _ => self
                 .floats(chunk)
                 .map(|floats| Column::Floats(floats.each(chunk.len()))),

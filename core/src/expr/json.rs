@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::{Fault, Step};
+use super::{Fault, MISSING, Step, document};
 use crate::value::Value;
 
 /// Return the value at a path. A missing field is a fault.
@@ -12,8 +12,8 @@ pub(super) fn find(text: &[u8], path: &[Step]) -> Result<Value, Fault> {
     let mut reader = serde_json::Deserializer::from_slice(text);
     match Path(path).deserialize(&mut reader) {
         Ok(Some(value)) => Ok(value),
-        Ok(None) => Err("the field is missing or is not a scalar"),
-        Err(_) => Err("the value is not JSON"),
+        Ok(None) => Err(MISSING),
+        Err(_) => Err(document::NOT_JSON),
     }
 }
 
@@ -23,16 +23,19 @@ impl<'de> DeserializeSeed<'de> for Path<'_> {
     type Value = Option<Value>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        if self.0.is_empty() {
+            return serde::Deserialize::deserialize(deserializer)
+                .map(|raw| Some(document::read(raw)));
+        }
         deserializer.deserialize_any(self)
     }
 }
 
-/// At the end of the path, defines what to do with a scalar.
+/// A scalar before the end of the path means that the field is missing.
 macro_rules! scalar {
-    ($name:ident, $kind:ty, $make:expr) => {
-        fn $name<E>(self, value: $kind) -> Result<Self::Value, E> {
-            let make: fn($kind) -> Option<Value> = $make;
-            Ok(if self.0.is_empty() { make(value) } else { None })
+    ($name:ident, $kind:ty) => {
+        fn $name<E>(self, _: $kind) -> Result<Self::Value, E> {
+            Ok(None)
         }
     };
 }
@@ -44,16 +47,14 @@ impl<'de> Visitor<'de> for Path<'_> {
         f.write_str("a JSON value")
     }
 
-    scalar!(visit_bool, bool, |truth| Some(Value::Bool(truth)));
-    scalar!(visit_i64, i64, |int| Some(Value::Int(int)));
-    scalar!(visit_u64, u64, |int| i64::try_from(int)
-        .ok()
-        .map(Value::Int));
-    scalar!(visit_f64, f64, |float| Some(Value::Float(float)));
-    scalar!(visit_str, &str, |text| Some(Value::Str(text.into())));
+    scalar!(visit_bool, bool);
+    scalar!(visit_i64, i64);
+    scalar!(visit_u64, u64);
+    scalar!(visit_f64, f64);
+    scalar!(visit_str, &str);
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
-        Ok(self.0.is_empty().then_some(Value::None))
+        Ok(None)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {

@@ -1,12 +1,16 @@
-//! Expressions over items: arithmetic, comparisons and logic, evaluated without the Python interpreter.
+//! Expressions over items: arithmetic, comparisons, logic and functions, evaluated without the Python interpreter.
 //!
 //! The results are exactly those of the same expression in Python. If Python would raise an exception, the item fails.
 //! It also fails if the result is an int beyond 64 bits or a complex number, so a result is never wrong. The only
 //! difference is `&`, `|` and `~`: they mean `and`, `or` and `not`, and require bools.
 
+mod aggregates;
 mod column;
+pub(crate) mod document;
+mod functions;
 mod json;
 mod ops;
+mod rounding;
 
 use std::sync::Arc;
 
@@ -14,6 +18,8 @@ use serde_json::Value as Config;
 
 use crate::operator::{BuildError, Item};
 use crate::value::Value;
+pub use functions::Function;
+pub(crate) use functions::{bytes, text};
 pub(crate) use ops::OVERFLOW;
 pub use ops::Op;
 
@@ -22,6 +28,11 @@ const DEPTH_MAX: usize = 48;
 
 /// Why an expression has no value for an item.
 pub type Fault = &'static str;
+
+/// The fault of a path that leads nowhere. `exists` and some templates handle it.
+pub(crate) const MISSING: Fault = "the field or item is missing";
+
+const NO_FIELDS: Fault = "the value has no fields";
 
 /// A compiled expression.
 #[derive(Clone, Debug)]
@@ -38,6 +49,19 @@ pub enum Expr {
     Time,
     /// An operation.
     Apply(Op, Vec<Expr>),
+    /// A function.
+    Call(Function, Vec<Expr>),
+    /// A condition and two alternatives. Only one of them is evaluated.
+    IfElse(Box<[Expr; 3]>),
+    /// Whether all fields that an expression reads are there.
+    Exists(Box<Expr>),
+}
+
+impl<'de> serde::Deserialize<'de> for Expr {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::compile(&Config::deserialize(deserializer)?)
+            .map_err(|why| serde::de::Error::custom(why.0))
+    }
 }
 
 /// One step of a path into a JSON document.
@@ -92,17 +116,28 @@ impl Expr {
         else {
             return wrong(&form.to_string());
         };
-        let Some(op) = Op::named(name) else {
-            return wrong(&format!("operation {name}"));
-        };
-        if !op.takes(args.len()) {
-            return wrong(&format!("{} operands for {name}", args.len()));
-        }
         let args: Result<Vec<_>, _> = args
             .iter()
             .map(|arg| Self::nested(arg, depth + 1))
             .collect();
-        Ok(Self::Apply(op, args?))
+        Self::operation(name, args?).map_or_else(
+            || wrong(&format!("operation {name} with these operands")),
+            Ok,
+        )
+    }
+
+    fn operation(name: &str, mut args: Vec<Self>) -> Option<Self> {
+        match (name, Op::named(name)) {
+            (_, Some(op)) if op.takes(args.len()) => Some(Self::Apply(op, args)),
+            ("if_else", _) => args.try_into().ok().map(Self::IfElse),
+            ("exists", _) if args.len() == 1 => args.pop().map(Box::new).map(Self::Exists),
+            _ => {
+                let (takes, function) = functions::named(name)?;
+                takes
+                    .contains(&args.len())
+                    .then_some(Self::Call(function, args))
+            }
+        }
     }
 
     /// Evaluate the expression for an item.
@@ -116,10 +151,24 @@ impl Expr {
             Self::Field(path) => match &item.value {
                 Value::Encoded(text, _, true) | Value::Json(text) => json::find(text, path),
                 Value::List(values) => pick(values, path),
-                _ => Err("the value has no fields"),
+                _ => Err(NO_FIELDS),
             },
             Self::Key => Ok(item.key.clone().map_or(Value::None, Value::Str)),
             Self::Time => Ok(Value::Int(item.time)),
+            Self::Call(function, args) => match args.as_slice() {
+                [one] => function(&[one.eval(item)?]),
+                _ => function(
+                    &args
+                        .iter()
+                        .map(|arg| arg.eval(item))
+                        .collect::<Result<Vec<_>, _>>()?,
+                ),
+            },
+            Self::IfElse(args) => args[if args[0].holds(item)? { 1 } else { 2 }].eval(item),
+            Self::Exists(field) => match field.eval(item) {
+                Err(MISSING | NO_FIELDS) => Ok(Value::Bool(false)),
+                found => found.map(|_| Value::Bool(true)),
+            },
             Self::Apply(Op::And, args) => short(args, item, false),
             Self::Apply(Op::Or, args) => short(args, item, true),
             Self::Apply(op, args) => match args.as_slice() {
@@ -197,9 +246,11 @@ fn step(part: &Config) -> Option<Step> {
 }
 
 /// Return the value that expressions use. A JSON document that is a scalar becomes that scalar.
-fn plain(value: &Value) -> Value {
+pub(crate) fn plain(value: &Value) -> Value {
     match value.plain() {
-        Value::Encoded(text, _, true) | Value::Json(text) => {
+        Value::Encoded(text, _, true) | Value::Json(text)
+            if !matches!(text.first(), Some(b'[' | b'{')) =>
+        {
             json::find(text, &[]).unwrap_or_else(|_| value.clone())
         }
         plain => plain.clone(),
@@ -209,14 +260,14 @@ fn plain(value: &Value) -> Value {
 fn pick(values: &[Value], path: &[Step]) -> Result<Value, Fault> {
     match path.split_first() {
         Some((Step::Place(place), rest)) => {
-            let found = values.get(*place).ok_or("the index is out of range")?;
+            let found = values.get(*place).ok_or(MISSING)?;
             match (rest.is_empty(), found) {
                 (true, found) => Ok(plain(found)),
                 (false, Value::List(inner)) => pick(inner, rest),
                 (false, Value::Encoded(text, _, true) | Value::Json(text)) => {
                     json::find(text, rest)
                 }
-                (false, _) => Err("the value has no fields"),
+                (false, _) => Err(NO_FIELDS),
             }
         }
         _ => Err("a list has indexes, not names"),

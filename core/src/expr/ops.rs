@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::{Expr, Fault, truth};
+use super::{Expr, Fault, document, truth};
 use crate::number::Number;
 use crate::value::Value;
 
@@ -58,7 +58,7 @@ const NAMES: [(&str, Op); 20] = [
 pub(crate) const OVERFLOW: Fault = "an integer beyond 64 bits";
 /// Maximum length of a repeated text in bytes. It prevents that a small event becomes a very large one.
 const REPEATED_MAX: usize = 1 << 20;
-const ZERO: Fault = "a division by zero";
+pub(super) const ZERO: Fault = "a division by zero";
 const KINDS: Fault = "these types do not support the operation";
 const LARGE: Fault = "a power beyond the range of floats";
 const COMPLEX: Fault = "a power that is a complex number";
@@ -108,6 +108,9 @@ impl Op {
             (Some(a), Some(b)) => self.floats(a.float(), b.float()).map(Value::Float),
             _ => match (left, right) {
                 (Value::Str(a), Value::Str(b)) if self == Self::Add => {
+                    if a.len() + b.len() > document::BYTES_MAX {
+                        return Err(document::TOO_LARGE);
+                    }
                     Ok(Value::Str(format!("{a}{b}").into()))
                 }
                 (Value::Str(text), times) | (times, Value::Str(text)) if self == Self::Mul => {
@@ -120,19 +123,17 @@ impl Op {
 
     /// Return the result of a comparison. None if this is not a comparison.
     fn ordered(self, left: &Value, right: &Value) -> Result<Option<bool>, Fault> {
+        match self {
+            Self::Eq => return Ok(Some(equal(left, right))),
+            Self::Ne => return Ok(Some(!equal(left, right))),
+            Self::Lt | Self::Le | Self::Gt | Self::Ge => {}
+            _ => return Ok(None),
+        }
         let (a, b) = (number(left), number(right));
         let order = match (a, b) {
             (Some(a), Some(b)) => a.compare(b),
             _ => left.order(right),
         };
-        let equal =
-            order == Some(Ordering::Equal) || matches!((left, right), (Value::None, Value::None));
-        match self {
-            Self::Eq => return Ok(Some(equal)),
-            Self::Ne => return Ok(Some(!equal)),
-            Self::Lt | Self::Le | Self::Gt | Self::Ge => {}
-            _ => return Ok(None),
-        }
         // Numbers are only unordered if one is NaN, and then the result is false. Other values cannot be compared.
         if order.is_none() && (a.is_none() || b.is_none()) {
             return Err(KINDS);
@@ -232,8 +233,18 @@ impl Op {
     }
 }
 
+/// Whether two values are equal, as with `==`.
+pub(super) fn equal(left: &Value, right: &Value) -> bool {
+    match (number(left), number(right), left) {
+        (Some(a), Some(b), _) => a.compare(b) == Some(Ordering::Equal),
+        (.., Value::None) => matches!(right, Value::None),
+        (.., Value::List(_) | Value::Json(_) | Value::Encoded(..)) => document::equal(left, right),
+        _ => left.order(right) == Some(Ordering::Equal),
+    }
+}
+
 /// Return the number that arithmetic uses. A bool is 0 or 1.
-fn number(value: &Value) -> Option<Number> {
+pub(super) fn number(value: &Value) -> Option<Number> {
     match value {
         Value::Bool(truth) => Some(Number::Int(i64::from(*truth))),
         _ => value.numeric(),
@@ -252,7 +263,7 @@ fn repeat(text: &str, times: &Value) -> Result<Value, Fault> {
     Ok(Value::Str(text.repeat(times).into()))
 }
 
-fn whole(int: i128) -> Result<Value, Fault> {
+pub(super) fn whole(int: i128) -> Result<Value, Fault> {
     i64::try_from(int).map(Value::Int).map_err(|_| OVERFLOW)
 }
 

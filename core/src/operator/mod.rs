@@ -50,6 +50,7 @@ pub use fold::{Aggregate, Fold};
 pub use item::{Item, Lineage, Record};
 pub use partition::partition_of;
 pub use probe::Probe;
+pub(crate) use scatter::NUMBERED;
 pub use trail::Trail;
 
 /// The configuration or the saved state of an operator is invalid. The message names the field.
@@ -100,6 +101,25 @@ pub trait Operator: Send {
     /// Act on deadlines up to `now` on the steady clock.
     fn on_time(&mut self, _now: i64, _out: &mut Out) {}
 
+    /// Start or pause the timers of an operator that emits without an input. They are paused at first.
+    fn run_timers(&mut self, _run: bool, _now: i64) {}
+
+    /// The side output of the next result that waits for credit; see `Out::has_backlog`.
+    fn backlog(&self) -> Option<usize> {
+        None
+    }
+
+    /// Emit the result that `backlog` has announced.
+    fn on_credit(&mut self, _now: i64, _out: &mut Out) {}
+
+    /// Emit what waits for further items, because the network drains.
+    fn on_drain(&mut self, _out: &mut Out) {}
+
+    /// Whether results will still come without another item. A network that drains waits for them.
+    fn busy(&self) -> bool {
+        false
+    }
+
     /// Correct the times in a loaded state. It may come from a machine whose steady clock was ahead, and no wait may
     /// become longer than configured. Implement this if the state contains times of the steady clock.
     fn resume(&mut self, _now: i64) {}
@@ -145,6 +165,7 @@ pub struct Out {
     /// Failures of rows of a chunk.
     pub(crate) faults: Vec<(u32, &'static str)>,
     pub(crate) more: bool,
+    pub(crate) backlog: bool,
     /// The difference between the wall clock and the steady clock, ns.
     pub(crate) ahead: i64,
 }
@@ -187,6 +208,11 @@ impl Out {
     /// Keep an item that has just arrived. Its edge counts it as pending.
     pub fn hold(&mut self, item: &Item) {
         self.note(Fate::Held, item);
+    }
+
+    /// Say that results wait for credit. The engine calls `on_credit` for each, as long as `backlog` has one.
+    pub fn has_backlog(&mut self) {
+        self.backlog = true;
     }
 
     /// Stop keeping an item, because it is emitted.
@@ -276,6 +302,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "shadow" => shadow::build(with),
         "switch" => switch::build(with),
         "take" => take::take(with),
+        "template" => crate::template::build(with),
         "tick" => tick::build(with),
         "watchdog" => watchdog::build(with),
         "carry" => Ok(hysteresis::carry()),

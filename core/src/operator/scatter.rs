@@ -16,7 +16,7 @@ use crate::value::Value;
 pub(super) const WAYS_MAX: usize = 64;
 
 /// Names of numbered ports and outputs.
-pub(super) const NUMBERED: [&str; WAYS_MAX] = [
+pub(crate) const NUMBERED: [&str; WAYS_MAX] = [
     "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16",
     "17", "18", "19", "20", "21", "22", "23", "24", "25", "26", "27", "28", "29", "30", "31", "32",
     "33", "34", "35", "36", "37", "38", "39", "40", "41", "42", "43", "44", "45", "46", "47", "48",

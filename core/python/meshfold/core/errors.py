@@ -15,6 +15,7 @@ __all__ = (
     "CoreError",
     "Deadlock",
     "DecodeError",
+    "EffectDenied",
     "EncodeError",
     "Fenced",
     "FrameRejected",
@@ -146,6 +147,12 @@ class TaintExceeded(CoreError):
     """An event has a taint that the declared bound of its route does not allow. Fields: `route`, `taints`."""
 
     code = "core.taint_exceeded"
+
+
+class EffectDenied(CoreError):
+    """An actor asked for a path, host or program that the `Effects` of its network do not list. Fields: `effect`, `target`."""
+
+    code = "core.effect_denied"
 
 
 class PayloadGone(CoreError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias, Union
+from typing import Any, Final, Literal, TypeAlias, Union
 
 from meshfold._native import plain_scalar
 from meshfold.core.errors import WiringError
@@ -16,12 +16,15 @@ from meshfold.core.errors import WiringError
 __all__ = (
     "Aggregate",
     "Expr",
+    "Rounding",
     "count",
     "ema",
     "event_time",
+    "expression",
     "field",
     "first",
     "greatest",
+    "if_else",
     "key",
     "last",
     "least",
@@ -35,12 +38,13 @@ __all__ = (
 )
 
 Operand: TypeAlias = Union["Expr", int, float, str, bool, None]
+Rounding: TypeAlias = Literal["even", "away", "up", "down", "zero"]
 
 
 class Expr:
     """A value that the engine computes from each event.
 
-    Combine with `+ - * / // % **`, comparisons, and `& | ~` for and, or, not.
+    Combine with `+ - * / // % **`, comparisons, and `& | ~` for and, or, not. Functions are methods: `value.sqrt()`.
 
     The result is the one that Python gives for the same operation. If Python would raise, or the result is a complex number
     or an int beyond 64 bits, the event is counted as failed. `&`, `|` and `~` take only bools.
@@ -63,6 +67,13 @@ class Expr:
     def form(self) -> Any:
         """The expression as plain JSON data."""
         return self._form
+
+    @property
+    def text(self) -> str:
+        """The expression as a text that `expression` accepts."""
+        from meshfold.core.operators.expression_text import unparse
+
+        return unparse(self._form)
 
     def _op(self, name: str, *others: Operand) -> Expr:
         return Expr({"op": name, "args": [self._form, *(_form(other) for other in others)]})
@@ -164,6 +175,123 @@ class Expr:
             "only fields and `value` can be indexed", fix="write field('a', 'b')", item="expression"
         )
 
+    # Numbers
+
+    def sqrt(self) -> Expr:
+        """The square root. Below 0 it is a failure."""
+        return self._op("sqrt")
+
+    def floor(self) -> Expr:
+        """The greatest int that is not above the number."""
+        return self._op("floor")
+
+    def ceil(self) -> Expr:
+        """The least int that is not below the number."""
+        return self._op("ceil")
+
+    def trunc(self) -> Expr:
+        """The number without its fraction, an int."""
+        return self._op("trunc")
+
+    def round(self, digits: int | None = None, to: Rounding = "even") -> Expr:
+        """The rounded number.
+
+        :param digits: the number of decimal digits to keep. None: the result is an int
+        :param to: `even` is Python's `round`. `away` rounds a half away from zero. `up`, `down` and `zero` always round in
+            that direction. All but `even` see a float as it is printed, so 2.675 is a half
+        """
+        return self._op("round", digits, to)
+
+    # Texts, lists and objects
+
+    def exists(self) -> Expr:
+        """Whether the field is there, even if it is null."""
+        return self._op("exists")
+
+    def length(self) -> Expr:
+        """The number of characters, bytes, items or fields."""
+        return self._op("length")
+
+    def lower(self) -> Expr:
+        """The text in lower case."""
+        return self._op("lower")
+
+    def upper(self) -> Expr:
+        """The text in upper case."""
+        return self._op("upper")
+
+    def contains(self, part: Operand) -> Expr:
+        """Whether a text has this part, a list this item, or an object this field."""
+        return self._op("contains", part)
+
+    def starts_with(self, prefix: Expr | str) -> Expr:
+        """Whether the text begins with another."""
+        return self._op("starts_with", prefix)
+
+    def ends_with(self, suffix: Expr | str) -> Expr:
+        """Whether the text ends with another."""
+        return self._op("ends_with", suffix)
+
+    def one_of(self, choice: Operand, *others: Operand) -> Expr:
+        """Whether the value equals one of the choices."""
+        return self._op("one_of", choice, *others)
+
+    # Conversions
+
+    def to_int(self) -> Expr:
+        """The int of a text, or a number without its fraction."""
+        return self._op("to_int")
+
+    def to_float(self) -> Expr:
+        """The float of a text or a number."""
+        return self._op("to_float")
+
+    def to_bool(self) -> Expr:
+        """False for None, zero and what is empty, otherwise true."""
+        return self._op("to_bool")
+
+    def to_text(self) -> Expr:
+        """A text unchanged, bytes as UTF-8, and other values as JSON."""
+        return self._op("to_text")
+
+    # Aggregates over the items of a list
+
+    def sum(self) -> Expr:
+        """The exact sum of a list, rounded once. 0 if it is empty."""
+        return self._op("sum")
+
+    def product(self) -> Expr:
+        """The product of a list. 1 if it is empty."""
+        return self._op("product")
+
+    def min(self) -> Expr:
+        """The least number of a list. An empty list is a failure."""
+        return self._op("min")
+
+    def max(self) -> Expr:
+        """The greatest number of a list. An empty list is a failure."""
+        return self._op("max")
+
+    def mean(self) -> Expr:
+        """The mean of a list. An empty list is a failure."""
+        return self._op("mean")
+
+    def median(self) -> Expr:
+        """The median of a list. An empty list is a failure."""
+        return self._op("median")
+
+    def std(self) -> Expr:
+        """The population standard deviation of a list. An empty list is a failure."""
+        return self._op("std")
+
+    def first(self) -> Expr:
+        """The first item of a list. An empty list is a failure."""
+        return self._op("first")
+
+    def last(self) -> Expr:
+        """The last item of a list. An empty list is a failure."""
+        return self._op("last")
+
     def __bool__(self) -> bool:
         raise WiringError(
             "an expression has no truth value until the engine evaluates it for an event",
@@ -172,7 +300,7 @@ class Expr:
         )
 
     def __repr__(self) -> str:
-        return f"<Expr {_text(self._form)}>"
+        return f"<Expr {self.text}>"
 
 
 def _form(operand: object) -> Any:
@@ -197,17 +325,29 @@ def _form(operand: object) -> Any:
     )
 
 
-def _text(form: Any) -> str:
-    if not isinstance(form, dict):
-        return repr(form)
-    if "field" in form:
-        return ".".join(str(step) for step in form["field"])
-    if "float" in form:
-        return str(form["float"])
-    if "op" in form:
-        args = [_text(arg) for arg in form["args"]]
-        return f"({args[0]} {form['op']} {args[1]})" if len(args) == 2 else f"{form['op']}({', '.join(args)})"
-    return str(next(iter(form)))
+def expression(text: str) -> Expr:
+    """Return the expression that a text describes. The text is a subset of Python, and is never run as Python.
+
+    `value`, `key` and `event_time` are those of the event. Other names are fields of the value. All functions are listed in
+    `docs/reference/expressions.md`.
+
+    >>> operator = graph.pipe(celsius).map(expression("round(value * 1.8 + 32, 1)")).into(fahrenheit)
+    >>> event = graph.publish(celsius, 21.3)
+    >>> graph.latest(fahrenheit).value
+    70.3
+
+
+    :raises WiringError: if the text is not an expression, has more than 16,384 characters or more than 48 levels. The message
+        shows the position, which is also in the fields `line` and `column`
+    """
+    from meshfold.core.operators.expression_text import parse
+
+    return Expr(parse(text))
+
+
+def if_else(condition: Expr, then: Operand, otherwise: Operand) -> Expr:
+    """Return an expression for one of two values. The other one is not evaluated."""
+    return Expr({"op": "if_else", "args": [_form(condition), _form(then), _form(otherwise)]})
 
 
 def field(*path: str | int) -> Expr:
@@ -229,7 +369,7 @@ def field(*path: str | int) -> Expr:
     return Expr({"field": list(path)})
 
 
-#: The value of the event, if it is a number, a text or a bool.
+#: The value of the event.
 value: Final = Expr({"value": True})
 #: The partition key of the event.
 key: Final = Expr({"key": True})

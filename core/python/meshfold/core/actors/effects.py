@@ -1,0 +1,130 @@
+"""Effects: what the actors of a network may do outside of the graph."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from meshfold.core.errors import EffectDenied, WiringError
+
+__all__ = ("Effects", "split_address")
+
+_PORTS: Final = {"http": 80, "https": 443}
+_PORT_MAX: Final = 65_535
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Effects:
+    """What the actors of a network may do outside of the graph. Whatever is not listed is denied.
+
+    Templates ask before each effect, so a network from a file can do only what is listed here. Your own actors can ask, too,
+    with `tick.effects`. This is not a sandbox: Python code that does not ask is not stopped.
+
+    >>> Effects(http=["api.local:8080"]).check_url("http://api.local/orders")
+    Traceback (most recent call last):
+    ...
+    meshfold.core.errors.EffectDenied: the effect http is not allowed for api.local:80; add it to Effects(http=[...])
+
+    :param files: files and folders that may be read and written, with everything in them
+    :param http: servers that may get requests, as `host:port`. The port `*` stands for all. Hosts are compared by name
+    :param listen: addresses on which a server may listen, in the same form
+    :param programs: programs that may be started, by the name or path with which they are started
+    :raises WiringError: if one of these is a single text, or an address is not valid
+    """
+
+    files: Sequence[str | os.PathLike[str]] = ()
+    http: Sequence[str] = ()
+    listen: Sequence[str] = ()
+    programs: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        for name in ("files", "http", "listen", "programs"):
+            given = getattr(self, name)
+            if isinstance(given, str | os.PathLike) or "" in given:
+                raise WiringError(f"{name} cannot be {given!r}", fix="use a list of names", item=name)
+            # Links are resolved now, so that a later link or working directory allows nothing more.
+            object.__setattr__(self, name, tuple(map(os.path.realpath, given) if name == "files" else given))
+        for address in (*self.http, *self.listen):
+            split_address(address)
+
+    def check_path(self, path: str | os.PathLike[str]) -> Path:
+        """Return the absolute path without links.
+
+        :raises EffectDenied: if that is not within `files`
+        """
+        try:
+            real = Path(os.path.realpath(path))
+        except ValueError:
+            raise _denied("files", ascii(path)) from None
+        if not any(real.is_relative_to(allowed) for allowed in self.files):
+            raise _denied("files", str(real))
+        return real
+
+    def check_url(self, url: str) -> tuple[str, int]:
+        """Return the host and the port of a URL.
+
+        :raises EffectDenied: if they are not in `http`
+        :raises WiringError: if it is not a URL of HTTP or HTTPS, or has a user name
+        """
+        try:
+            parts = urlsplit(url)
+            host, port = None if "@" in parts.netloc else parts.hostname, _PORTS[parts.scheme]
+            port = parts.port or port
+        except (ValueError, KeyError):
+            host, port = None, 0
+        if not host:
+            raise WiringError(
+                "the URL is not valid",
+                fix="write http://host:port/path, and put logins in headers",
+                item="url",
+            )
+        _check("http", self.http, host, port)
+        return host, port
+
+    def check_listen(self, address: str) -> tuple[str, int]:
+        """Return the host and the port of an address. The port 0 stands for a free one.
+
+        :raises EffectDenied: if they are not in `listen`
+        :raises WiringError: if it is not `host:port`
+        """
+        host, port = split_address(address)
+        _check("listen", self.listen, host, port or 0)
+        return host, port or 0
+
+    def check_program(self, program: str) -> None:
+        """Check that a program may be started.
+
+        :raises EffectDenied: if it is not in `programs`
+        """
+        if program not in self.programs:
+            raise _denied("programs", program)
+
+
+def split_address(address: str) -> tuple[str, int | None]:
+    """Return the host and the port of `host:port` or `[::1]:port`. The port `*` is None.
+
+    :raises WiringError: if the address has another form
+    """
+    host, _, port = address.rpartition(":")
+    number = port.isdecimal() and len(port) <= len(str(_PORT_MAX)) and int(port) <= _PORT_MAX
+    if not host.strip("[]") or "/" in host or not (number or port == "*"):
+        raise WiringError(f"{address!r:.100} is not an address", fix="write host:port", item="address")
+    return host.strip("[]").lower(), int(port) if number else None
+
+
+def _check(effect: str, allowed: Sequence[str], host: str, port: int) -> None:
+    if not {(host, port), (host, None)} & set(map(split_address, allowed)):
+        raise _denied(effect, f"{host}:{port}")
+
+
+def _denied(effect: str, target: str) -> EffectDenied:
+    return EffectDenied(
+        f"the effect {effect} is not allowed for {target:.300}",
+        fix=f"add it to Effects({effect}=[...])",
+        effect=effect,
+        target=target,
+    )

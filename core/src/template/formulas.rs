@@ -1,0 +1,78 @@
+//! Templates that are only expressions: for each output, when it gets a value, and which.
+
+use serde::Deserialize;
+
+use super::{Behavior, Outcome, Tick, keeps};
+use crate::expr::Expr;
+use crate::value::Value;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Formula {
+    output: usize,
+    /// Only for events of this input.
+    input: Option<usize>,
+    when: Expr,
+    value: Expr,
+    /// Whether the formulas after this one are skipped if it applies.
+    last: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Formulas {
+    all: Vec<Formula>,
+    /// The output for the reason why a formula has no value. Without it, the tick fails.
+    errors: Option<usize>,
+    /// Whether only the first tick emits.
+    once: bool,
+    /// Whether the first start is a tick.
+    at_start: bool,
+    #[serde(skip)]
+    ran: bool,
+}
+
+impl Formulas {
+    fn apply(&self, tick: &mut Tick) -> Outcome {
+        for formula in &self.all {
+            if formula.input.is_some_and(|input| input != tick.port)
+                || !formula.when.holds(&tick.item)?
+            {
+                continue;
+            }
+            tick.emit(formula.output, &formula.value.value(&tick.item)?)?;
+            if formula.last {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Behavior for Formulas {
+    fn run(&mut self, tick: &mut Tick) -> Outcome {
+        if self.once && self.ran {
+            return Ok(());
+        }
+        match (self.apply(tick), self.errors) {
+            (Err(why), Some(errors)) => tick.emit(errors, &Value::text(&why))?,
+            (outcome, _) => outcome?,
+        }
+        self.ran = true;
+        Ok(())
+    }
+
+    fn timed(&self) -> bool {
+        self.at_start
+    }
+
+    fn start(&mut self, tick: &mut Tick) -> Outcome {
+        if self.at_start && !self.ran {
+            self.run(tick)
+        } else {
+            Ok(())
+        }
+    }
+
+    keeps!(ran);
+}

@@ -1,0 +1,126 @@
+//! Native templates: the actors of the catalog that run without Python.
+//!
+//! A `Behavior` says what a template does in one tick. `runner` makes an operator of it, and does what all have in
+//! common: it checks inputs, sends the results of a tick together or not at all, waits for credit, and reports
+//! failures. Most templates are only a list of expressions (`formulas`). The catalog itself, with ports and parameters,
+//! is in Python: `meshfold.core.actors.catalog`.
+
+mod collect;
+mod formulas;
+mod frames;
+mod gate;
+mod lists;
+mod machine;
+mod pattern;
+mod random;
+mod runner;
+mod schedule;
+mod sequence;
+mod streams;
+mod tick;
+mod timers;
+mod within;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value as Config;
+
+use crate::operator::{BuildError, config};
+pub(crate) use runner::build;
+use streams::Reading;
+use tick::Tick;
+
+/// How a tick ended. The error is the reason for its failure.
+type Outcome = Result<(), String>;
+
+/// What a template does. It changes its state last, so that a tick that fails has changed nothing.
+trait Behavior: Send {
+    /// Process the event of an input.
+    fn run(&mut self, tick: &mut Tick) -> Outcome;
+
+    /// The network has started, for the first time or again.
+    fn start(&mut self, _tick: &mut Tick) -> Outcome {
+        Ok(())
+    }
+
+    /// The network drains. Emit what is left.
+    fn drain(&mut self, _tick: &mut Tick) -> Outcome {
+        Ok(())
+    }
+
+    /// Whether the template needs `start` or `on_time`.
+    fn timed(&self) -> bool {
+        false
+    }
+
+    /// When to call `on_time`, in ns of the steady clock.
+    fn deadline(&self) -> Option<i64> {
+        None
+    }
+
+    /// The deadline has come. It must be moved or removed, also if the tick fails.
+    fn on_time(&mut self, _tick: &mut Tick) -> Outcome {
+        Ok(())
+    }
+
+    /// Move the times of a loaded state back, because the clock that they come from was `by` ns ahead.
+    fn set_back(&mut self, _by: i64) {}
+
+    /// Figures for listings.
+    fn gauges(&self) -> Vec<(&'static str, u64)> {
+        Vec::new()
+    }
+
+    fn save(&self) -> Result<Vec<u8>, BuildError> {
+        Ok(Vec::new())
+    }
+
+    fn load(&mut self, _state: &[u8]) -> Result<(), BuildError> {
+        Ok(())
+    }
+}
+
+/// Implement `save` and `load` for the field that is the state.
+macro_rules! keeps {
+    ($field:ident) => {
+        fn save(&self) -> Result<Vec<u8>, crate::operator::BuildError> {
+            crate::operator::save(&self.$field)
+        }
+
+        fn load(&mut self, state: &[u8]) -> Result<(), crate::operator::BuildError> {
+            self.$field = crate::operator::load(state)?;
+            Ok(())
+        }
+    };
+}
+use keeps;
+
+fn behavior(name: &str, with: &Config) -> Result<Box<dyn Behavior>, BuildError> {
+    fn of<B: Behavior + DeserializeOwned + 'static>(
+        with: &Config,
+    ) -> Result<Box<dyn Behavior>, BuildError> {
+        Ok(Box::new(config::<B>(with)?))
+    }
+    match name {
+        "collect" => of::<collect::Collect>(with),
+        "cron" => of::<timers::Cron>(with),
+        "delay" => of::<timers::Delay>(with),
+        "each" => of::<lists::Each>(with),
+        "filter_items" => of::<lists::Filter>(with),
+        "formulas" => of::<formulas::Formulas>(with),
+        "from_stream" => of::<Reading<streams::FromStream>>(with),
+        "gate" => of::<gate::Gate>(with),
+        "interval" => of::<timers::Interval>(with),
+        "machine" => of::<machine::Machine>(with),
+        "match" => of::<pattern::Match>(with),
+        "measure" => of::<Reading<streams::Measure>>(with),
+        "now" => of::<timers::Now>(with),
+        "pace" => of::<streams::Pace>(with),
+        "query_items" => of::<lists::Query>(with),
+        "random" => of::<random::Random>(with),
+        "rebatch" => of::<Reading<streams::Rebatch>>(with),
+        "sequence" => of::<sequence::Sequence>(with),
+        "to_stream" => of::<streams::ToStream>(with),
+        "within" => of::<within::Within>(with),
+        _ => Err(BuildError(format!("unknown behavior {name}"))),
+    }
+}

@@ -1,0 +1,323 @@
+//! `template`: the operator that runs a behavior.
+//!
+//! Each output of the template is a side output. The main output reports failed ticks, as a list: the reason, the
+//! number of the port, then the events.
+//!
+//! With a `window`, results wait here until their time has come and their output has credit. Their input counts as
+//! pending until then, and timers pause. So a slow reader holds up the producer, and nothing grows without a limit.
+
+use std::collections::VecDeque;
+use std::num::NonZeroUsize;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value as Config;
+
+use super::tick::{Output, Results};
+use super::{Behavior, Outcome, Tick};
+use crate::expr::{document, plain};
+use crate::operator::{BuildError, Item, NUMBERED, Operator, Out, config, load, save};
+use crate::payload::Payload;
+use crate::value::Value;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Settings {
+    behavior: String,
+    with: Config,
+    inputs: Vec<Input>,
+    outputs: Vec<Output>,
+    /// Whether a `tick` stage before this one collects an event of every input.
+    joined: bool,
+    /// How many events of an input may have results that wait. None: results are sent at once.
+    window: Option<NonZeroUsize>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Input {
+    name: String,
+    /// The types of the values that the input takes, as `type_of` names them. Empty: all.
+    takes: Vec<String>,
+}
+
+impl Input {
+    /// Return the value of an event.
+    fn open(&self, event: &Value) -> Result<Value, String> {
+        let value = event.open();
+        if !self.takes.is_empty() {
+            let found = document::type_of(&plain(&value));
+            if !self.takes.iter().any(|taken| taken == found) {
+                let takes = self.takes.join(" or ");
+                return Err(format!(
+                    "the input {} takes {takes}, not {found}",
+                    self.name
+                ));
+            }
+        }
+        Ok(value)
+    }
+}
+
+/// The results of one tick that were not sent yet. There is at least one.
+#[derive(Serialize, Deserialize)]
+struct Unsent {
+    item: Item,
+    due: i64,
+    results: Results,
+}
+
+struct Runner {
+    settings: Settings,
+    behavior: Box<dyn Behavior>,
+    /// The results of the current tick. Empty between ticks.
+    results: Results,
+    unsent: VecDeque<Unsent>,
+    /// The latest steady time that the operator has seen.
+    now: i64,
+    /// Whether timers run.
+    started: bool,
+    /// When the timers were started, until `on_time` has told the behavior.
+    woken: Option<i64>,
+}
+
+pub(crate) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    let mut settings: Settings = config(with)?;
+    if settings.inputs.len().max(settings.outputs.len()) > NUMBERED.len() {
+        return Err(BuildError(format!(
+            "more than {} inputs or outputs",
+            NUMBERED.len()
+        )));
+    }
+    Ok(Box::new(Runner {
+        behavior: super::behavior(&settings.behavior, &settings.with.take())?,
+        settings,
+        results: Results::new(),
+        unsent: VecDeque::new(),
+        now: i64::MIN,
+        started: false,
+        woken: None,
+    }))
+}
+
+fn send(item: Item, (port, payload): (usize, Payload), out: &mut Out) {
+    out.side(port, item.made().with(Value::encoded(payload)));
+}
+
+fn report(why: String, port: usize, events: &[Value], out: &mut Out) {
+    let head = [Value::text(&why), Value::count(port)];
+    out.emit(Item::default().with(Value::List(head.iter().chain(events).cloned().collect())));
+    out.fail(why);
+}
+
+impl Runner {
+    /// Return the value of a tick: that of its event, or the list of all if it has several.
+    fn open(&self, port: usize, events: &[Value]) -> Result<Value, String> {
+        let inputs = &self.settings.inputs;
+        if let ([event], Some(input), false) = (events, inputs.get(port), self.settings.joined) {
+            return input.open(event);
+        }
+        let values = inputs
+            .iter()
+            .zip(events)
+            .map(|(input, event)| input.open(event));
+        values.collect::<Result<_, _>>().map(Value::List)
+    }
+
+    /// Run one tick. Send or keep all its results, or none.
+    fn tick(
+        &mut self,
+        port: usize,
+        item: Item,
+        out: &mut Out,
+        run: impl FnOnce(&mut dyn Behavior, &mut Tick) -> Outcome,
+    ) -> Outcome {
+        self.now = self.now.max(item.ingest);
+        let mut tick = Tick {
+            port,
+            item,
+            now: self.now,
+            wall: out.wall(self.now),
+            due: self.now,
+            lost: None,
+            outputs: &self.settings.outputs,
+            results: &mut self.results,
+        };
+        let outcome = run(&mut *self.behavior, &mut tick);
+        let Tick {
+            item, due, lost, ..
+        } = tick;
+        if let Some(why) = lost {
+            report(why, port, &[], out);
+        }
+        if outcome.is_err() {
+            self.results.clear();
+        } else if self.settings.window.is_some() && !self.results.is_empty() {
+            out.hold(&item);
+            let (item, results) = (item.with(Value::None), std::mem::take(&mut self.results));
+            self.unsent.push_back(Unsent { item, due, results });
+        } else if let Some(last) = self.results.pop_back() {
+            while let Some(result) = self.results.pop_front() {
+                send(item.clone(), result, out);
+            }
+            send(item, last, out);
+        }
+        if self.busy() {
+            out.has_backlog();
+        }
+        outcome
+    }
+
+    /// Run a tick that no event has caused.
+    fn tick_alone(
+        &mut self,
+        out: &mut Out,
+        run: impl FnOnce(&mut dyn Behavior, &mut Tick) -> Outcome,
+    ) {
+        let mut item = Item::default();
+        (item.ingest, item.time) = (self.now, out.wall(self.now));
+        if let Err(why) = self.tick(0, item, out, run) {
+            report(why, 0, &[], out);
+        }
+    }
+
+    fn timer(&self) -> Option<i64> {
+        self.behavior
+            .deadline()
+            .filter(|_| self.started && self.unsent.is_empty())
+    }
+}
+
+impl Operator for Runner {
+    fn ports(&self) -> &'static [&'static str] {
+        &NUMBERED[..self.settings.inputs.len()]
+    }
+
+    fn sides(&self) -> &'static [&'static str] {
+        &NUMBERED[..self.settings.outputs.len()]
+    }
+
+    fn takes_events(&self) -> bool {
+        true
+    }
+
+    fn window(&self, _port: usize) -> Option<usize> {
+        self.settings.window.map(NonZeroUsize::get)
+    }
+
+    fn boundary(&self) -> bool {
+        self.settings.window.is_some()
+    }
+
+    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
+        let given = std::mem::take(&mut item.value);
+        let events = match &given {
+            Value::List(list) if self.settings.joined => list.get(1..).unwrap_or_default(),
+            event => std::slice::from_ref(event),
+        };
+        let outcome = self.open(port, events).and_then(|value| {
+            self.tick(port, item.with(value), out, |behavior, tick| {
+                behavior.run(tick)
+            })
+        });
+        if let Err(why) = outcome {
+            report(why, port, events, out);
+        }
+    }
+
+    fn backlog(&self) -> Option<usize> {
+        let next = self.unsent.front().filter(|next| next.due <= self.now)?;
+        next.results.front().map(|result| result.0)
+    }
+
+    fn on_credit(&mut self, now: i64, out: &mut Out) {
+        let Some(next) = self.unsent.front_mut() else {
+            return;
+        };
+        next.item.ingest = self.now.max(now);
+        if let Some(result) = next.results.pop_front() {
+            send(next.item.clone(), result, out);
+        }
+        if next.results.is_empty() {
+            out.release(&next.item);
+            self.unsent.pop_front();
+        }
+    }
+
+    fn run_timers(&mut self, run: bool, now: i64) {
+        self.started = run && self.timed();
+        self.woken = self.started.then_some(now);
+    }
+
+    fn on_drain(&mut self, out: &mut Out) {
+        self.tick_alone(out, |behavior, tick| behavior.drain(tick));
+    }
+
+    fn busy(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    fn timed(&self) -> bool {
+        self.behavior.timed() || self.settings.window.is_some()
+    }
+
+    fn deadline(&self) -> Option<i64> {
+        let unsent = self
+            .unsent
+            .front()
+            .map(|next| next.due)
+            .filter(|due| *due > self.now);
+        self.woken.or(unsent).or_else(|| self.timer())
+    }
+
+    fn on_time(&mut self, now: i64, out: &mut Out) {
+        self.now = self.now.max(now);
+        if self.woken.take().is_some() {
+            self.tick_alone(out, |behavior, tick| behavior.start(tick));
+        }
+        if self.timer().is_some_and(|due| due <= now) {
+            self.tick_alone(out, |behavior, tick| behavior.on_time(tick));
+        }
+        if self.busy() {
+            out.has_backlog();
+        }
+    }
+
+    fn resume(&mut self, now: i64) {
+        let ahead = self.now.saturating_sub(now).max(0);
+        for unsent in &mut self.unsent {
+            unsent.due = unsent.due.saturating_sub(ahead);
+        }
+        self.behavior.set_back(ahead);
+        self.now = now;
+        // Results wait for the start, because their connections may not be there yet.
+        self.woken = self.started.then_some(now);
+    }
+
+    fn gauges(&self) -> Vec<(&'static str, u64)> {
+        let unsent = self.unsent.iter().map(|unsent| unsent.results.len() as u64);
+        let mut gauges = self.behavior.gauges();
+        gauges.extend(self.settings.window.map(|_| ("unsent", unsent.sum())));
+        gauges
+    }
+
+    fn save(&self) -> Result<Vec<u8>, BuildError> {
+        save(&(
+            &self.settings.behavior,
+            self.now,
+            &self.unsent,
+            self.behavior.save()?,
+        ))
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
+        let (behavior, now, unsent, own): (String, _, _, Vec<u8>) = load(state)?;
+        if behavior != self.settings.behavior {
+            return Err(BuildError(
+                "the saved state is that of another template".into(),
+            ));
+        }
+        self.behavior.load(&own)?;
+        (self.now, self.unsent) = (now, unsent);
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! One tick of a template: its input, the time, and the results so far.
+
+use std::collections::VecDeque;
+
+use serde::Deserialize;
+
+use super::Outcome;
+use crate::expr::{Expr, Fault, document, plain};
+use crate::operator::Item;
+use crate::payload::Payload;
+use crate::value::{Codec, Value};
+
+/// Encoded values, each with the number of its output.
+pub(super) type Results = VecDeque<(usize, Payload)>;
+
+/// An output, with the encoding of its route.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Output {
+    name: String,
+    codec: Codec,
+}
+
+pub(super) struct Tick<'a> {
+    /// The input whose event completed the tick.
+    pub(super) port: usize,
+    /// The value, or the list of the values of all inputs. Results get their parents, key and taints from this item.
+    pub(super) item: Item,
+    /// The steady time, ns.
+    pub(super) now: i64,
+    /// The wall-clock time, ns.
+    pub(super) wall: i64,
+    /// The results are not sent before this steady time.
+    pub(super) due: i64,
+    /// A failure of something earlier. It is reported, and the tick goes on.
+    pub(super) lost: Option<String>,
+    pub(super) outputs: &'a [Output],
+    pub(super) results: &'a mut Results,
+}
+
+impl Tick<'_> {
+    /// Return the value of the input as expressions see it.
+    pub(super) fn value(&self) -> Value {
+        plain(&self.item.value)
+    }
+
+    /// Evaluate an expression for another value, with the key and time of this tick.
+    pub(super) fn eval(&mut self, expr: &Expr, value: &Value) -> Result<Value, Fault> {
+        let own = std::mem::replace(&mut self.item.value, value.clone());
+        let result = expr.value(&self.item);
+        self.item.value = own;
+        result
+    }
+
+    /// Encode a value for an output. It is sent if the tick does not fail.
+    pub(super) fn emit(&mut self, port: usize, value: &Value) -> Outcome {
+        let output = self
+            .outputs
+            .get(port)
+            .ok_or("the template has too few outputs")?;
+        let payload = match (output.codec, value) {
+            (Codec::Json, Value::Encoded(payload, _, true))
+            | (Codec::Foreign, Value::Encoded(payload, ..)) => payload.clone(),
+            (Codec::Json, _) => json(value)?.into(),
+            (codec, _) => value.encode(codec, usize::MAX).ok_or_else(|| {
+                let codec = format!("{codec:?}").to_lowercase();
+                format!(
+                    "the result does not fit the output {}, whose type is {codec}",
+                    output.name
+                )
+            })?,
+        };
+        if payload.len() > document::BYTES_MAX {
+            return Err(document::TOO_LARGE.into());
+        }
+        self.results.push_back((port, payload));
+        Ok(())
+    }
+
+    /// Emit an object.
+    pub(super) fn emit_fields(&mut self, port: usize, fields: &[(&str, Value)]) -> Outcome {
+        self.emit(port, &document::object(fields)?)
+    }
+
+    /// Emit the value of the input unchanged.
+    pub(super) fn pass(&mut self, port: usize) -> Outcome {
+        self.emit(port, &self.item.value.clone())
+    }
+
+    /// Return the causes of this tick without the value, to keep them for a later result.
+    pub(super) fn causes(&self) -> Item {
+        self.item.clone().made().with(Value::None)
+    }
+
+    /// Make earlier events parents of the results.
+    pub(super) fn also(&mut self, earlier: &Item) {
+        if self.item.id == crate::event::EventId::default() {
+            self.item = earlier.clone();
+            self.item.ingest = self.now;
+        } else {
+            let mut all = earlier.clone();
+            all.also(&self.item);
+            self.item.lineage = std::mem::take(&mut all.lineage);
+            self.item.labels = std::mem::take(&mut all.labels);
+            self.item.taints = all.taints;
+        }
+    }
+}
+
+/// Return a value as JSON that every reader accepts.
+pub(super) fn json(value: &Value) -> Result<Vec<u8>, String> {
+    let mut text = Vec::new();
+    document::write(value, &mut text)?;
+    crate::json::check(&text)
+        .map_err(|fault| format!("the result is not valid JSON: {}", fault.what))?;
+    Ok(text)
+}
