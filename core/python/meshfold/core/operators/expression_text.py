@@ -27,12 +27,28 @@ FUNCTIONS: Final[dict[str, tuple[int, float]]] = {
     **dict.fromkeys(("to_int", "to_float", "to_bool", "to_text", "to_json", "from_json", "type_of"), (1, 1)),
     **dict.fromkeys(("sum", "product", "mean", "median", "std", "concat", "first", "last", "tail"), (1, 1)),
     **dict.fromkeys(("contains", "starts_with", "ends_with", "fmod", "merge"), (2, 2)),
-    "min": (1, 2), "max": (1, 2), "round": (1, 3), "if_else": (3, 3), "one_of": (2, math.inf),
+    "min": (1, 2),
+    "max": (1, 2),
+    "round": (1, 3),
+    "if_else": (3, 3),
+    "one_of": (2, math.inf),
 }
 _OPERATORS: Final[dict[type, str]] = {
-    ast.Add: "+", ast.Sub: "-", ast.Mult: "*", ast.Div: "/", ast.FloorDiv: "//", ast.Mod: "%",
-    ast.Pow: "**", ast.Lt: "<", ast.LtE: "<=", ast.Gt: ">", ast.GtE: ">=", ast.Eq: "==", ast.NotEq: "!=",
-    ast.And: "and", ast.Or: "or",
+    ast.Add: "+",
+    ast.Sub: "-",
+    ast.Mult: "*",
+    ast.Div: "/",
+    ast.FloorDiv: "//",
+    ast.Mod: "%",
+    ast.Pow: "**",
+    ast.Lt: "<",
+    ast.LtE: "<=",
+    ast.Gt: ">",
+    ast.GtE: ">=",
+    ast.Eq: "==",
+    ast.NotEq: "!=",
+    ast.And: "and",
+    ast.Or: "or",
 }
 #: Names that are not fields.
 _NAMES: Final[dict[str, Any]] = {
