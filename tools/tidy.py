@@ -21,7 +21,10 @@ FILE_LINES_MAX = 800
 #: A function should fit on a screen. Its docstring does not count.
 FUNCTION_LINES_MAX = 70
 #: Files that may be longer than FILE_LINES_MAX, with the reason.
-LONG_FILES = {"Cargo.lock": "written by cargo"}
+LONG_FILES = {
+    "Cargo.lock": "written by cargo",
+    "native/python/meshfold/_native.pyi": "one extension module has one stub",
+}
 #: Generated files and licences. Their length and their words are not checked.
 GENERATED = ("Cargo.lock", "LICENSE", "requirements/", "docs/reference/api/", "docs/reference/commands.md")
 TEXT_SUFFIXES = {

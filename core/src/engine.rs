@@ -34,6 +34,7 @@ use turn::{Arrival, Work};
 use vectorized::Execution;
 use waiting::Waiting;
 
+mod actors;
 mod adopt;
 mod backlog;
 mod bound;
@@ -276,6 +277,7 @@ pub struct Engine {
     held: Held,
     /// Stages whose results wait for credit, as (node, stage).
     backlogs: VecDeque<(u32, usize)>,
+    senders: actors::Senders,
     /// Events that the caller has to write to disk.
     spills: VecDeque<(u32, Arc<Event>)>,
     /// Edges and nodes that ended with their routes. The caller still has to drop what it keeps for them.
@@ -321,6 +323,7 @@ impl Engine {
             mail: VecDeque::new(),
             held: Held::default(),
             backlogs: VecDeque::new(),
+            senders: actors::Senders::default(),
             spills: VecDeque::new(),
             gone: Vec::new(),
             now: 0,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde_json::Value as Config;
 
+use crate::event::EventId;
 use crate::operator::{self, BuildError, Operator};
 use crate::registry::DROP_REASONS;
 use crate::value::Value;
@@ -136,6 +137,8 @@ pub struct Node {
     pub emitted: u64,
     /// Items lost inside the node, by reason.
     pub dropped: [u64; DROP_REASONS.len()],
+    /// The event that entered the node last. Reports of failures name it.
+    pub entered: EventId,
     pub(crate) rank: u32,
     /// Number of events that wait to enter the node in this turn, by input.
     pub(crate) waiting: Vec<u32>,
@@ -250,6 +253,7 @@ impl Node {
             failed: 0,
             emitted: 0,
             dropped: [0; DROP_REASONS.len()],
+            entered: EventId::default(),
             rank: 0,
             waiting: vec![0; spec.inputs.len()],
         })

@@ -71,6 +71,9 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "watchdog": lambda g: g.watchdog(PULSE, OUT, after=1.5, pulse=1),
     "window_count": lambda g: g.pipe(A).window(3),
     "window_session": lambda g: g.pipe(A).window(gap=SECOND, aggregate=count()),
+    "inbox": lambda g: g.pipe(A).stage(
+        Stage("inbox", {"direct": True, "tick": {"wait": "zip", "capacity": [90, 90]}}, (Port(1, B),)), SUM
+    ),
     "window_time": lambda g: g.pipe(A).window(width=7 * SECOND, slide=3 * SECOND, grace=9 * SECOND),
 }
 STATELESS = {"filter", "key", "map", "mark", "repair"}

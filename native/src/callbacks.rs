@@ -3,12 +3,11 @@
 use std::slice;
 
 use meshfold_core::engine::Outcome;
-use meshfold_core::payload::Payload;
 use meshfold_core::value::Value;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyTuple};
+use pyo3::types::PyTuple;
 
 use crate::call::call;
 use crate::codec::encode;
@@ -26,6 +25,16 @@ pub(crate) enum Callback {
 }
 
 impl Callback {
+    /// The function that wakes a reader or a worker.
+    pub(crate) fn wake(&self) -> Option<&Py<PyAny>> {
+        match self {
+            Self::Wake(wake) => wake.as_ref(),
+            Self::Mail(wake, _) => Some(wake),
+            Self::Node(functions) => functions.hook(CallKind::Wake),
+            Self::Observe(_) => None,
+        }
+    }
+
     /// Show every reference to a Python object to the garbage collector.
     pub(crate) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         match self {
@@ -54,8 +63,6 @@ pub(crate) struct Functions {
     /// may be a `Spread`.
     pub(crate) stages: Vec<Vec<Function>>,
     pub(crate) sink: Option<(u32, Py<RouteBase>)>,
-    /// The routes of the side outputs, by their index in the engine.
-    pub(crate) sides: Vec<u32>,
     pub(crate) observer: Option<Py<PyAny>>,
 }
 
@@ -74,8 +81,14 @@ pub(crate) enum CallKind {
     Time,
     /// Like `Map`, but called with the sides of a join as arguments.
     Spread,
-    /// The result is a list of (number of a side output, encoded value), for the stage `scatter`.
-    Emit,
+    /// A `Step`, which runs a tick of an actor.
+    Tick,
+    /// In no stage. Called when the inbox of an actor has work.
+    Wake,
+    /// In no stage. Called with the message and the event id of each failure of a stage.
+    Failed,
+    /// In no stage, and never called. It holds state for checkpoints.
+    State,
 }
 
 pub(crate) struct Function {
@@ -90,7 +103,10 @@ impl CallKind {
             "filter" => Ok(Self::Filter),
             "flat_map" => Ok(Self::FlatMap),
             "spread" => Ok(Self::Spread),
-            "emit" => Ok(Self::Emit),
+            "tick" => Ok(Self::Tick),
+            "wake" => Ok(Self::Wake),
+            "failed" => Ok(Self::Failed),
+            "state" => Ok(Self::State),
             "key" => Ok(Self::Key),
             "time" => Ok(Self::Time),
             _ => Err(PyValueError::new_err(format!(
@@ -212,21 +228,24 @@ impl Functions {
                     .map(|item| Ok(take(&item?, &graph.deferred_drops)));
                 Outcome::Values(items.collect::<PyResult<_>>()?)
             }
-            Some(CallKind::Emit) => {
-                let items = made.try_iter()?.map(|item| self.emitted(&item?));
-                Outcome::Values(items.collect::<PyResult<_>>()?)
-            }
             _ => Outcome::Value(take(&made, &graph.deferred_drops)),
         })
     }
 
-    /// Convert (number of a side output, encoded value) for the stage `scatter`.
-    fn emitted(&self, item: &Bound<'_, PyAny>) -> PyResult<Value> {
-        let (side, data): (u32, Bound<'_, PyBytes>) = item.extract()?;
-        let route = self.sides.get(side as usize);
-        let route = *route.ok_or_else(|| PyValueError::new_err("there is no such output"))?;
-        let value = Value::Encoded(Payload::copy(data.as_bytes()), route, false);
-        Ok(Value::List([Value::Int(side.into()), value].into()))
+    /// Return the function of an actor that is called in this way.
+    pub(crate) fn hook(&self, way: CallKind) -> Option<&Py<PyAny>> {
+        let found = self
+            .stages
+            .iter()
+            .flatten()
+            .find(|function| function.way == way);
+        found.map(|function| &function.call)
+    }
+
+    /// Return the `Step`, if this node is an actor that has one.
+    pub(crate) fn step(&self) -> Option<&Py<PyAny>> {
+        let first = self.stages.first()?.first()?;
+        (first.way == CallKind::Tick).then_some(&first.call)
     }
 
     fn end(&self, py: Python<'_>, value: &Bound<'_, PyAny>) -> PyResult<Outcome> {

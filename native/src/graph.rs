@@ -35,6 +35,8 @@ pub(crate) struct State {
     pub(crate) routes: Vec<Arc<Py<RouteBase>>>,
     /// The thread that runs the turn, as numbered by `me`. 0 if no turn is running.
     pub(crate) owner: u64,
+    /// Whether the owner is in `between_turns`.
+    pub(crate) paused: bool,
     /// The callbacks of edges and nodes.
     pub(crate) callbacks: IdMap<Arc<Callback>>,
     pub(crate) readers: Vec<Option<Readers>>,
@@ -236,6 +238,7 @@ impl GraphBase {
                 engine: Engine::new(producer, incarnation),
                 routes: Vec::new(),
                 owner: 0,
+                paused: false,
                 callbacks: IdMap::default(),
                 readers: Vec::new(),
                 sleepers: 0,
@@ -360,7 +363,7 @@ impl GraphBase {
     /// Returns the time of the next deadline in ns of that clock, or None if no operator waits for time.
     fn advance(&self, py: Python<'_>) -> PyResult<Option<i64>> {
         let now = self.clock.now(py)?;
-        let mut state = self.state();
+        let mut state = self.unpaused(py)?;
         state.engine.read_clocks(now);
         state.engine.advance(now.steady);
         let callbacks = state.let_go(&self.held);

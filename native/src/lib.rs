@@ -1,5 +1,6 @@
 //! The extension module `meshfold._native`. This is the only crate that depends on Python.
 
+mod actors;
 mod alarm;
 mod call;
 mod callbacks;
@@ -44,6 +45,11 @@ mod writes;
 // `spare.rs` changes an object that has no other references. That is safe only under the interpreter lock.
 #[pyo3::pymodule(gil_used = true)]
 mod _native {
+    #[pymodule_export]
+    use crate::actors::{
+        StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed, unpack_event,
+        wait_idle, wait_room, waiting_in,
+    };
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
     #[pymodule_export]

@@ -52,11 +52,9 @@ impl GraphBase {
             .sink
             .and_then(|place| routes.get(place).zip(indices.get(place)));
         let sink = sink.map(|(route, index)| (*index as u32, route.clone().unbind()));
-        let sides = spec.sides.iter().filter_map(|side| indices.get(side.route));
         let functions = Functions {
             stages,
             sink,
-            sides: sides.map(|index| *index as u32).collect(),
             observer,
         };
         let now = self.clock.now(py)?;
@@ -256,5 +254,9 @@ pub(crate) fn load_operator(
             ("item", "state"),
         )
     };
-    loaded.map_err(|why| wrong(&why.0))
+    loaded.map_err(|why| wrong(&why.0))?;
+    // A restored actor may have ticks to run.
+    graph.run(py)?;
+    let due = graph.state().engine.due();
+    graph.ring_at(py, due)
 }

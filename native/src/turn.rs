@@ -232,9 +232,7 @@ impl GraphBase {
                     if sleepers {
                         self.changed.notify_all();
                     }
-                    if let Some(Callback::Wake(Some(wake)) | Callback::Mail(wake, _)) =
-                        callback.as_deref()
-                    {
+                    if let Some(wake) = callback.as_deref().and_then(Callback::wake) {
                         let result = wake.call0(py).map(|_| ());
                         self.note(py, edge, result, &mut interrupted);
                     }
@@ -278,7 +276,10 @@ impl GraphBase {
                 Step::ApplyRun(call) => {
                     self.apply_run(py, callback.as_deref(), *call, &mut interrupted);
                 }
-                Step::Failed(id, why) => self.keep_failure(py, id, &why),
+                Step::Failed(id, why) => {
+                    self.keep_failure(py, id, &why);
+                    self.note(py, id, self.tell_failure(py, id, &why), &mut interrupted);
+                }
             }
             if room && held.is_none() {
                 self.wake_waiting(py, &mut interrupted);
@@ -291,12 +292,19 @@ impl GraphBase {
         &self,
         py: Python<'_>,
         callback: Option<Arc<Callback>>,
-        call: Call,
+        mut call: Call,
         interrupted: &mut Option<PyErr>,
     ) -> Option<MutexGuard<'_, State>> {
+        let mut results = Vec::new();
         let outcome = match callback.as_deref() {
             Some(Callback::Node(functions)) => {
-                let result = functions.run(py, self, call.function, &call.item.value);
+                let result = match functions.step() {
+                    Some(step) => self.tick(step.bind(py), &mut call).map(|made| {
+                        results = made;
+                        Outcome::Discard
+                    }),
+                    None => functions.run(py, self, call.function, &call.item.value),
+                };
                 outcome_of(py, result, interrupted)
             }
             _ => Outcome::Discard,
@@ -304,7 +312,11 @@ impl GraphBase {
         // This may be the last reference, so drop it before taking the lock.
         drop(callback);
         let mut state = self.state();
-        state.engine.resume(call, outcome);
+        if results.is_empty() {
+            state.engine.resume(call, outcome);
+        } else {
+            state.engine.resume_tick(call, results);
+        }
         // A clock written in Python must be read without the lock.
         if self.deferred_drops.is_empty() && !state.engine.tracer.is_open() {
             return Some(state);

@@ -166,7 +166,7 @@ pub(crate) fn plain_scalar<'py>(value: &Bound<'py, PyAny>) -> Option<Bound<'py, 
     ("biufUS".contains(&family) && !plain.get_type().is(&kind)).then_some(plain)
 }
 
-fn gone(py: Python<'_>) -> PyErr {
+pub(crate) fn gone(py: Python<'_>) -> PyErr {
     error(
         py,
         "PayloadGone",

@@ -8,7 +8,7 @@ use pyo3::types::{PyBytes, PyDict};
 use crate::envelope;
 use crate::errors::error;
 use crate::event::Event;
-use crate::graph::{GraphBase, me};
+use crate::graph::GraphBase;
 use crate::route::RouteBase;
 use crate::turn::Full;
 
@@ -139,39 +139,14 @@ pub(crate) fn checkpoint_rows<'py>(
     graph: &GraphBase,
     functions: &Bound<'py, PyAny>,
 ) -> PyResult<Vec<(String, Vec<Bound<'py, PyBytes>>)>> {
-    graph.begin(py)?;
-    let rows = loop {
-        let mut state = graph.state();
-        if state.owner == 0 {
-            let saved = state.engine.describe().into_iter().map(|node| {
-                let states = state.engine.save(node.id);
-                (node.id, node.name.to_string(), states)
-            });
-            let saved: Vec<_> = saved.collect();
-            // Prevent turns while the states of functions are read.
-            state.owner = me();
-            break saved;
-        }
-        if state.owner == me() {
-            drop(state);
-            let what =
-                "a checkpoint cannot be taken inside an observer, because the turn is not complete";
-            return Err(error(
-                py,
-                "WiringError",
-                what,
-                "take it outside of observers",
-                ("item", "checkpoint"),
-            ));
-        }
+    graph.between_turns(py, || {
+        let state = graph.state();
+        let nodes = state.engine.describe().into_iter();
+        let saved = nodes.map(|node| (node.id, node.name.to_string(), state.engine.save(node.id)));
+        let rows = saved.collect();
         drop(state);
-        py.detach(|| drop(graph.nap(graph.state())));
-        py.check_signals()?;
-    };
-    let kept = with_functions(py, rows, functions);
-    graph.unsettled().owner = 0;
-    graph.run(py)?;
-    kept
+        with_functions(py, rows, functions)
+    })
 }
 
 type Saved = (u32, String, Result<Vec<Vec<u8>>, BuildError>);

@@ -28,6 +28,15 @@ pub(super) struct Held {
     mailboxes: Vec<u32>,
 }
 
+impl Held {
+    /// Whether results wait for credit on a route.
+    pub(super) fn has_results(&self, route: usize) -> bool {
+        self.results
+            .get(&route)
+            .is_some_and(|results| !results.is_empty())
+    }
+}
+
 impl Engine {
     /// Publish a result in a turn of its own, as soon as there is credit. Returns false, and does nothing, if the input
     /// queue has no room for it.
@@ -80,6 +89,7 @@ impl Engine {
 
     /// Continue with everything that now has credit. Returns whether there is work to do.
     pub fn resume_held(&mut self) -> bool {
+        self.senders.resume();
         let mailboxes = std::mem::take(&mut self.held.mailboxes);
         self.mail.extend(mailboxes);
         let routes: Vec<usize> = self.held.results.keys().copied().collect();

@@ -269,7 +269,14 @@ impl Engine {
                 operator.resume(self.clock);
             }
         }
-        self.due = self.deadline().unwrap_or(i64::MAX);
+        for (_, operator) in node.timed() {
+            self.due = self.due.min(operator.deadline().unwrap_or(i64::MAX));
+        }
+        if self.begins() {
+            self.due = self.deadline().unwrap_or(i64::MAX);
+        }
+        self.rejoin(id);
+        self.attend(id);
         result
     }
 }

@@ -26,7 +26,7 @@ pub enum Step {
     Apply(Box<Call>),
     /// Run a callback on the items of a run, then call `resume_run`.
     ApplyRun(Box<RunCall>),
-    /// Wake the reader of this edge's queue.
+    /// Wake the reader of this edge's queue, or the worker of this node.
     Ready(u32),
     /// Write this event of the edge's mailbox to disk, then call `spilled`.
     Spill(u32, Arc<Event>),
@@ -147,6 +147,9 @@ impl Engine {
                     continue;
                 }
                 let Some((route, event)) = self.input.pop_front() else {
+                    if self.send_result() {
+                        continue;
+                    }
                     match self.deliver_mail() {
                         Some(step) => return step,
                         None if self.input.is_empty() && !self.send_backlog() => return Step::Idle,
@@ -169,6 +172,7 @@ impl Engine {
             && self.wakes.is_empty()
             && self.spills.is_empty()
             && self.mail.is_empty()
+            && self.senders.ready.is_empty()
             && self.turn_reserved.is_none()
             && self.observers.is_empty()
             && self.failures.is_empty()
@@ -257,6 +261,7 @@ impl Engine {
                     return;
                 };
                 node.waiting[input] -= 1;
+                node.entered = arrival.event.id();
                 let codec = self.routes[route].codec;
                 let value = if node.stages.get(stage).is_some_and(|at| at.takes_events) {
                     Value::Event(arrival.event.clone(), codec, route as u32)
@@ -366,6 +371,7 @@ impl Engine {
         // The item pushed last is processed first.
         self.stack[below..].reverse();
         self.out = out;
+        self.attend(id);
     }
 
     pub(super) fn account(&mut self, id: u32, entry: Move) {
@@ -453,6 +459,18 @@ impl Engine {
     }
 
     fn land_encoded(&mut self, id: u32, route: usize, item: Item, payload: Payload) {
+        self.land_in_turn(id, route, item, payload, false);
+    }
+
+    /// Publish a result. With `now`, it is part of the current turn even if the node has a boundary.
+    pub(super) fn land_in_turn(
+        &mut self,
+        id: u32,
+        route: usize,
+        item: Item,
+        payload: Payload,
+        now: bool,
+    ) {
         let over = self.routes[route].expires <= self.now;
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -461,7 +479,7 @@ impl Engine {
             node.dropped[DropReason::Expired as usize] += 1;
             return;
         }
-        let (name, boundary) = (node.name.clone(), node.boundary);
+        let (name, boundary) = (node.name.clone(), node.boundary && !now);
         if !self.within(id, route, item.taints) {
             return;
         }

@@ -118,6 +118,7 @@ impl Engine {
         for (_, id, why) in execution.failed {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.failed += 1;
+                node.entered = crate::event::EventId::default();
             }
             self.failures.push_back((id, why));
         }

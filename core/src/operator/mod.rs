@@ -7,7 +7,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
-use crate::event::Tag;
+use crate::event::{EventId, Tag};
 use crate::registry::DropReason;
 use crate::value::Value;
 
@@ -21,6 +21,7 @@ mod distinct;
 mod fan_in;
 mod fold;
 mod hysteresis;
+pub mod inbox;
 mod interval;
 pub mod item;
 mod join;
@@ -39,7 +40,7 @@ mod set_back;
 mod shadow;
 mod switch;
 mod take;
-mod tick;
+pub mod tick;
 mod trail;
 mod watchdog;
 pub mod watermark;
@@ -135,6 +136,17 @@ pub trait Operator: Send {
         false
     }
 
+    /// The operator as the inbox of an actor, if it is one.
+    fn inbox(&mut self) -> Option<&mut inbox::Inbox> {
+        None
+    }
+
+    /// Connect the items of a loaded state to the (edge, route) of each port, and return those that are pending, as
+    /// (port, id). Called for the first stage of a node. None: loaded items are not counted.
+    fn rejoin(&mut self, _inputs: &[(u32, usize)]) -> Option<Vec<(usize, EventId)>> {
+        None
+    }
+
     /// Figures for listings, such as depth, credit or open windows.
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
@@ -177,7 +189,7 @@ pub(crate) const MAIN: usize = usize::MAX;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Move {
     pub(crate) edge: u32,
-    pub(crate) id: crate::event::EventId,
+    pub(crate) id: EventId,
     pub(crate) what: Fate,
 }
 
@@ -295,6 +307,7 @@ pub fn build(kind: &str, with: &Config) -> Result<Box<dyn Operator>, BuildError>
         "coalesce" => coalesce::build(with),
         "distinct" => distinct::build(with),
         "fan_in" => fan_in::build(with),
+        "inbox" => inbox::build(with),
         "next_epoch" => next_epoch::build(with),
         "quorum" => quorum::build(with),
         "resistor" => resistor::build(with),

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 use std::iter;
+use std::sync::Arc;
 
 use serde::Deserialize;
 use serde_json::Value as Config;
@@ -17,6 +18,7 @@ use serde_json::Value as Config;
 use super::compute::Keys;
 use super::scatter::{NUMBERED, WAYS_MAX};
 use super::{BuildError, Item, Operator, Out, config, load, save};
+use crate::event::{Event, EventId};
 use crate::expr::Fault;
 use crate::registry::DropReason;
 use crate::value::Value;
@@ -41,7 +43,7 @@ struct Settings {
     by: Vec<Config>,
 }
 
-struct Tick {
+pub(super) struct Tick {
     wait: Wait,
     capacity: Vec<usize>,
     by: Keys,
@@ -50,18 +52,26 @@ struct Tick {
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    let Settings { wait, capacity, by } = config(with)?;
-    if !(1..=WAYS_MAX).contains(&capacity.len()) || capacity.contains(&0) {
-        return Err(BuildError(format!(
-            "an actor needs 1 to {WAYS_MAX} inputs, each with a capacity above 0"
-        )));
-    }
-    Ok(Box::new(Tick {
-        wait,
-        by: Keys::compile(&by)?,
-        waiting: vec![VecDeque::new(); capacity.len()],
-        capacity,
-    }))
+    Ok(Box::new(Tick::new(with)?))
+}
+
+/// Take a result apart: the port whose event completed it, and the events with their ports.
+pub fn inputs_of(value: &Value) -> (Option<usize>, impl Iterator<Item = (usize, &Arc<Event>)>) {
+    let (last, events) = match value {
+        Value::List(parts) => match &parts[..] {
+            [Value::Int(last), events @ ..] => (usize::try_from(*last).ok(), events),
+            _ => (None, &[][..]),
+        },
+        _ => (None, &[][..]),
+    };
+    let first = last.filter(|_| events.len() == 1).unwrap_or(0);
+    let events = (first..)
+        .zip(events)
+        .filter_map(|(port, value)| match value {
+            Value::Event(event, ..) => Some((port, event)),
+            _ => None,
+        });
+    (last, events)
 }
 
 /// Put the number of the port and the events into one list.
@@ -82,6 +92,35 @@ fn together(port: usize, events: &[&Item]) -> Item {
 }
 
 impl Tick {
+    pub(super) fn new(with: &Config) -> Result<Self, BuildError> {
+        let Settings { wait, capacity, by } = config(with)?;
+        if !(1..=WAYS_MAX).contains(&capacity.len()) || capacity.contains(&0) {
+            return Err(BuildError(format!(
+                "an actor needs 1 to {WAYS_MAX} inputs, each with a capacity above 0"
+            )));
+        }
+        Ok(Self {
+            wait,
+            by: Keys::compile(&by)?,
+            waiting: vec![VecDeque::new(); capacity.len()],
+            capacity,
+        })
+    }
+
+    /// The number of events that are kept here.
+    pub(super) fn depth(&self) -> usize {
+        self.waiting.iter().map(VecDeque::len).sum()
+    }
+
+    /// The window of a port if complete ticks wait, too. Events that later ones may replace must not fill it.
+    pub(super) fn queue_window(&self, port: usize) -> Option<usize> {
+        self.capacity.get(port).map(|capacity| match self.wait {
+            Wait::Any | Wait::Zip => *capacity,
+            Wait::Latest => (*capacity).max(2),
+            Wait::ByKey => capacity.saturating_mul(2),
+        })
+    }
+
     /// Set the key of an event by the expression of its port.
     fn set_key(&self, port: usize, item: &mut Item) -> Result<(), Fault> {
         let mut open = item.clone().with(item.value.open());
@@ -174,8 +213,22 @@ impl Operator for Tick {
     }
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        let waiting: usize = self.waiting.iter().map(VecDeque::len).sum();
-        vec![("depth", waiting as u64)]
+        vec![("depth", self.depth() as u64)]
+    }
+
+    fn rejoin(&mut self, inputs: &[(u32, usize)]) -> Option<Vec<(usize, EventId)>> {
+        let began = self.wait == Wait::Latest && self.depth() == self.waiting.len();
+        let mut pending = Vec::new();
+        for (port, (queue, (edge, route))) in self.waiting.iter_mut().zip(inputs).enumerate() {
+            for item in queue {
+                item.edge = *edge;
+                if let Value::Event(_, _, index) = &mut item.value {
+                    *index = *route as u32;
+                }
+                pending.extend((!began).then_some((port, item.id)));
+            }
+        }
+        Some(pending)
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {

@@ -14,21 +14,48 @@ with ports: observe, retain, replay, trace and share them. The README of this fo
 212.0
 """
 
-from meshfold.core.actors.actor import Actor, FunctionActor, actor
-from meshfold.core.actors.network import Network
-from meshfold.core.actors.ports import ByKey, In, Out, by_key
+from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, actor
+from meshfold.core.actors.network import ActorOptions, Network
+from meshfold.core.actors.policy import DeadLetter, Policy, Restart, Retry, Skip, Stop
+from meshfold.core.actors.ports import ByKey, In, Out, Var, by_key
 from meshfold.core.actors.report import NetworkEvent
-from meshfold.core.actors.tick import Tick
+from meshfold.core.actors.spec import (
+    ActorInfo,
+    ActorSpec,
+    ConnectionSpec,
+    InitialSpec,
+    NetworkSpec,
+    Placement,
+)
+from meshfold.core.actors.state import Pool
+from meshfold.core.actors.tick import Sender, Tick
 
 __all__ = (
     "Actor",
+    "ActorInfo",
+    "ActorOptions",
+    "ActorSpec",
+    "Blueprint",
     "ByKey",
+    "ConnectionSpec",
+    "DeadLetter",
     "FunctionActor",
     "In",
+    "InitialSpec",
     "Network",
     "NetworkEvent",
+    "NetworkSpec",
     "Out",
+    "Placement",
+    "Policy",
+    "Pool",
+    "Restart",
+    "Retry",
+    "Sender",
+    "Skip",
+    "Stop",
     "Tick",
+    "Var",
     "actor",
     "by_key",
 )

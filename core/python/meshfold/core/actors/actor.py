@@ -5,25 +5,57 @@ from __future__ import annotations
 import functools
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar, get_type_hints, overload
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    Literal,
+    ParamSpec,
+    TypeAlias,
+    TypeVar,
+    get_type_hints,
+    overload,
+)
 
 from meshfold.core.actors.ports import PORTS_MAX, In, Out, Wait, check_wait, ports_of
 from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
+    from meshfold.core.actors.effects import Effects
     from meshfold.core.actors.tick import Tick
+    from meshfold.core.model.route import Route
+    from meshfold.core.operators.stage import Stage
+    from meshfold.core.schema import Schema
 
-__all__ = ("Actor", "FunctionActor", "actor", "claim")
+__all__ = ("HOOKS", "Actor", "Blueprint", "FunctionActor", "Native", "NativeActor", "Run", "Wiring", "actor")
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: Attributes of an actor that have a meaning, so no port can have these names.
-_RESERVED: Final = ("run", "start", "stop", "wait", "config", "added_as", "Config", "State")
+#: Where the ticks of an actor run.
+Run: TypeAlias = Literal["inline", "thread", "loop", "process"]
+#: The methods that a network calls.
+HOOKS: Final = ("run", "start", "stop", "on_timer", "on_drain")
 
 
-class Actor(ABC):
+@dataclass(frozen=True, slots=True)
+class Wiring:
+    """Where an actor is installed.
+
+    :param routes: the route of each port
+    :param connected: the ports that are connected, are exposed, or have initial events
+    :param shared: objects that the actors of a network share in this process
+    """
+
+    routes: Mapping[str, Route[Any]]
+    connected: frozenset[str]
+    shared: dict[str, Any]
+
+
+class Actor:
     """A component with typed ports. Subclass it, declare the ports, and write `run`.
 
     `run` is called for each tick: once for the events that `wait` selects. It reads the inputs, emits any number of values, and
@@ -52,7 +84,15 @@ class Actor(ABC):
 
     #: When the actor has a tick. `any`: for each event. `zip`: when every input has an event, with the oldest of each.
     #: `latest`: for each event, with the newest of every input. `by_key(...)`: for events with the same key.
-    wait: ClassVar[Wait] = "any"
+    wait: Wait = "any"
+    #: Where its ticks run, unless `Network.add` says otherwise.
+    runs: Run = "inline"
+    #: Taints that all its results get, such as DET_EXTERNAL_LOOKUP.
+    taints: tuple[str, ...] = ()
+    #: What the network may do outside the graph. None: nothing.
+    effects: Effects | None = None
+    #: Its routes. Set before `start`.
+    wiring: Wiring
     #: The settings given to `Network.add`, as an instance of `Config`. None if the class has none.
     config: Any = None
     #: The network and the name of the actor there, such as `desk/match`. Empty before it is added.
@@ -60,13 +100,16 @@ class Actor(ABC):
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        ports: dict[str, In[Any] | Out[Any]] = {**ports_of(cls, In), **ports_of(cls, Out)}
-        for name, port in ports.items():
-            if name in _RESERVED or name.startswith("_"):
+        for name, port in vars(cls).items():
+            if not isinstance(port, In | Out):
+                continue
+            if name in (*vars(Actor), "wiring", "Config", "State") or name.startswith("_"):
                 raise WiringError(
-                    f"a port of {cls.__name__} cannot have the name {name}", fix="use another name", item=name
+                    f"a port of {cls.__name__} cannot have the name {name}",
+                    fix=f"call the attribute {name.strip('_')}_",
+                    item=name,
                 )
-            if port.name != name:
+            if port.name != name.removesuffix("_"):
                 raise WiringError(
                     f"{cls.__name__}.{name} is the same port as {port.name}",
                     fix="declare a port for each name",
@@ -81,23 +124,88 @@ class Actor(ABC):
                     item=cls.__name__,
                 )
 
-    @abstractmethod
-    def run(self, tick: Tick[Any]) -> None:
-        """Process one tick."""
+    def run(self, tick: Tick[Any]) -> Awaitable[None] | None:
+        """Process one tick. This and the next four methods may be coroutines."""
+
+    def start(self, tick: Tick[Any]) -> Awaitable[None] | None:
+        """Open what the actor needs. Called before its first tick and after each restart, where its ticks run.
+
+        The tick has no inputs and needs no `done`. If this raises, the network does not start.
+        """
+
+    def stop(self) -> Awaitable[None] | None:
+        """Close what `start` has opened. Called once for each `start`, also after a failure, unless its process was killed."""
+
+    def on_timer(self, tick: Tick[Any]) -> Awaitable[None] | None:
+        """Act at the time that `Tick.wake_after` has set. The tick has no inputs and needs no `done`."""
+
+    def on_drain(self, tick: Tick[Any]) -> Awaitable[None] | None:
+        """Emit what the actor has collected, because the network drains. The tick has no inputs and needs no `done`."""
+
+    def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
+        """Return the ports by name: those of the class. Override it if they depend on `config`, which is set by now."""
+        return {**ports_of(type(self), In), **ports_of(type(self), Out)}
+
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any]]:
+        """Return the schemas of generic outputs that follow from those of the inputs.
+
+        :param known: the schemas of all inputs, and of the outputs that have one already
+        """
+        return {}
+
+    @classmethod
+    def defines(cls, method: str) -> bool:
+        """Return whether the class overrides a method of `Actor`."""
+        return getattr(cls, method) is not getattr(Actor, method)
 
 
-def claim(made: Actor, place: str, config: object) -> None:
-    """Make an actor part of a network.
+@dataclass(frozen=True, slots=True)
+class Native:
+    """The operator of a `NativeActor`. Its stages name the routes of further inputs and outputs.
 
-    :raises WiringError: if it is already part of one
+    :param source: the input that enters the first stage
+    :param sink: the output that gets the results of the last stage
     """
-    if made.added_as:
-        raise WiringError(
-            f"this {type(made).__name__} was already added as {made.added_as}",
-            fix="add the class, or make another instance",
-            item=place,
-        )
-    made.added_as, made.config = place, config
+
+    stages: Sequence[Stage]
+    source: str | None = None
+    sink: str | None = None
+
+
+class NativeActor(Actor, ABC):
+    """An actor that consists of stages of the engine, so that its ticks call no Python."""
+
+    #: Whether its results start turns of their own.
+    cuts_cycles: bool = False
+
+    @abstractmethod
+    def native(self) -> Native:
+        """Return the stages. Called each time the actor is installed, when `wiring` is set."""
+
+
+@dataclass(frozen=True, slots=True)
+class Blueprint:
+    """A class of actors with settings. It can be added any number of times.
+
+    :param use: what a file calls it
+    """
+
+    kind: type[Actor]
+    use: str
+    config: Mapping[str, Any] = field(default_factory=dict[str, Any])
+
+
+class _Calling(Actor):
+    """The base of the classes that call a function."""
+
+    _source: FunctionActor[..., Any]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _instance_of, (self._source,), vars(self)
+
+
+def _instance_of(function: FunctionActor[..., Any]) -> Actor:
+    return function.kind()
 
 
 class FunctionActor(Generic[P, R]):
@@ -106,11 +214,14 @@ class FunctionActor(Generic[P, R]):
     def __init__(self, function: Callable[P, R], wait: Wait) -> None:
         self._function = function
         #: the class of the actor
-        self.kind = _kind_of(function, wait)
+        self.kind = _kind_of(self, function, wait)
         functools.update_wrapper(self, function)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._function(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self._function.__qualname__
 
 
 @overload
@@ -142,7 +253,7 @@ def actor(function: Callable[..., Any] | None = None, /, *, wait: Wait = "zip") 
     return FunctionActor(function, wait)
 
 
-def _kind_of(function: Callable[..., Any], wait: Wait) -> type[Actor]:
+def _kind_of(source: object, function: Callable[..., Any], wait: Wait) -> type[Actor]:
     """Return the class of the actor that calls a function."""
     name = function.__name__
     hints = get_type_hints(function)
@@ -158,8 +269,8 @@ def _kind_of(function: Callable[..., Any], wait: Wait) -> type[Actor]:
                 fix="use plain parameters with a type and without a default",
                 item=parameter.name,
             )
-        inputs[parameter.name] = In(hints[parameter.name])
-    if "return" not in hints or "out" in inputs:
+        inputs[f"{parameter.name.removesuffix('_')}_"] = In(hints[parameter.name])
+    if "return" not in hints or "out_" in inputs:
         raise WiringError(
             f"the output of {name} has no type, or an input has its name",
             fix="annotate the result (`-> None` if there is none), and name no parameter `out`",
@@ -174,10 +285,17 @@ def _kind_of(function: Callable[..., Any], wait: Wait) -> type[Actor]:
             tick.emit(out, result)
         tick.done()
 
+    async def arun(self: Actor, tick: Tick[Any]) -> None:
+        result = await function(*[tick[port] for port in ports])
+        if out is not None:
+            tick.emit(out, result)
+        tick.done()
+
     methods = {
+        "_source": source,
         "wait": wait,
-        "run": run,
+        "run": arun if inspect.iscoroutinefunction(function) else run,
         "__module__": function.__module__,
         "__qualname__": function.__qualname__,
     }
-    return type(name, (Actor,), {**methods, **inputs, **({} if out is None else {"out": out})})
+    return type(name, (_Calling,), {**methods, **inputs, **({} if out is None else {"out": out})})

@@ -1,13 +1,32 @@
-"""Errors for names that do not exist."""
+"""Names of actors and ports, and the errors for wrong ones."""
 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from meshfold.core.errors import WiringError
 
-__all__ = ("unknown",)
+__all__ = ("actor_of", "check_name", "unknown")
+
+
+def actor_of(port: str) -> str:
+    """Return the name of the actor in the full name of a port."""
+    return port.rpartition(".")[0]
+
+
+def check_name(network: str, what: str, name: str, taken: Container[str]) -> None:
+    """Check a new name.
+
+    :param what: what should get it, such as `an actor`
+    :raises WiringError: if it is empty or taken, or contains `.` or `/`
+    """
+    if not name or "." in name or "/" in name or name in taken:
+        raise WiringError(
+            f"{network} cannot have {what} with the name {name!r:.100}",
+            fix="use a name that is not taken, without '.' and '/'",
+            item=name,
+        )
 
 
 def unknown(what: str, name: str, known: Iterable[str]) -> WiringError:

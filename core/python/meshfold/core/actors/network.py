@@ -2,69 +2,58 @@
 
 from __future__ import annotations
 
-import dataclasses
-import inspect
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+import contextlib
+import signal
+import threading
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypedDict, Unpack
 
-import msgspec
-from meshfold.core.actors.actor import Actor, FunctionActor, claim
-from meshfold.core.actors.initial import InitialEvents
+from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, NativeActor, Run
+from meshfold.core.actors.design.design import Design, Use
 from meshfold.core.actors.names import unknown
-from meshfold.core.actors.ports import ByKey, In, Out, ports_of
-from meshfold.core.actors.report import NetworkEvent
-from meshfold.core.actors.tick import Step
+from meshfold.core.actors.policy import Policy
+from meshfold.core.actors.ports import In, schema_of
+from meshfold.core.actors.runtime.runtime import TIMEOUT_S, Runtime
+from meshfold.core.actors.spec import ActorInfo, ActorSpec, ConnectionSpec, NetworkSpec, Placement
 from meshfold.core.concurrency.closing import Closing
-from meshfold.core.errors import MeshfoldError, SchemaMismatch, WiringError
-from meshfold.core.kernel.failures import report_failure
-from meshfold.core.model.route import Route, route
-from meshfold.core.operators.stage import Fold, Port, Stage
-from meshfold.core.schema import Schema
+from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
+    from meshfold.core.actors.effects import Effects
+    from meshfold.core.actors.report import NetworkEvent
+    from meshfold.core.actors.runtime.backlog import Slot
+    from meshfold.core.actors.runtime.step import LocalStep
     from meshfold.core.graph import Graph
-    from meshfold.core.kernel.part import Part
     from meshfold.core.model.policy import FlowPolicy
-    from meshfold.core.operators.operator import Operator
+    from meshfold.core.model.route import Route
+    from meshfold.core.stores.keyspace import Keyspace
 
-__all__ = ("Network",)
+__all__ = ("ActorOptions", "Addable", "Network")
 
-#: How many reports wait for a reader of `Network.events`.
-_REPORTS_MAX: Final = 1024
-
-
-@dataclass(frozen=True, slots=True)
-class _Place:
-    """An actor in its network.
-
-    :param routes: the route of each port, by its name
-    :param step: calls the actor. It holds the state
-    """
-
-    actor: Actor
-    routes: dict[str, Route[Any]]
-    step: Fold
+#: What `Network.add` takes.
+Addable: TypeAlias = "Actor | type[Actor] | FunctionActor[..., Any] | Blueprint | Network"
 
 
-@dataclass(frozen=True, slots=True)
-class _Connection:
-    """A connection of two ports.
+class ActorOptions(TypedDict, total=False):
+    """The options of `Network.add` and `Network.replace`."""
 
-    :param actors: the names of the two actors
-    """
-
-    actors: tuple[str, str]
-    source: Route[Any]
-    sink: Route[Any]
-    flow: FlowPolicy | None
+    config: Mapping[str, Any] | None
+    run: Run | None
+    workers: int
+    parallel: int
+    deadline: float | None
+    on_failure: Policy | None
+    on: str | None
+    types: Mapping[str, Any] | None
+    use: str | None
 
 
 class Network(Closing):
-    """Actors and the connections between their ports. A context manager.
+    """Actors and the connections between their ports. A context manager. Any thread may use it.
 
     Add and connect the actors, then call `start`. Each port is a route of the graph: its owner is the network, its family the
-    actor, and its stream the port. An actor runs in the thread that publishes, while the event is being published.
+    actor, and its stream the port. All edits also work while the network runs, but not from its own actors or from observers.
 
     >>> @actor
     ... def double(value: int) -> int:
@@ -79,208 +68,373 @@ class Network(Closing):
     20
 
     :param name: the name in addresses and listings
+    :param store: keeps states and waiting events, so that a network of this name continues with them after a crash. A tick
+        runs when its inputs are on disk, and its results are sent when they are on disk together with its state
+    :param effects: the files and hosts that templates may use. None: none
+    :param placement: decides which actors run here. None: all
     :raises WiringError: if the name is empty, too long or contains `/`
     """
 
-    def __init__(self, graph: Graph, name: str) -> None:
+    def __init__(
+        self,
+        graph: Graph,
+        name: str,
+        *,
+        store: Keyspace | None = None,
+        effects: Effects | None = None,
+        placement: Placement | None = None,
+    ) -> None:
         if "/" in name:
             raise WiringError(
                 f"a network cannot have the name {name!r}", fix="use a name without '/'", item="name"
             )
         self.name = name
         self._graph = graph
-        self._places: dict[str, _Place] = {}
-        self._connections: list[_Connection] = []
-        self._exposed: dict[str, str] = {}
-        self._initial = InitialEvents(graph)
-        #: the states of all actors when the network was stopped, by the name of the actor
-        self._saved: dict[str, list[bytes]] = {}
-        self._part: Part | None = None
-        self._operators: dict[str, Operator] = {}
-        self._reports_to = route(
-            name, "network", "events", schema=Schema.json(NetworkEvent), plane="debug", variant="debug"
-        )
-        self._reports = graph.stream(self._reports_to, replay_latest=False, capacity=_REPORTS_MAX)
-        self._unreported = 0
+        self._runtime = Runtime(graph, name, store, placement)
+        self._committed = Design(name, effects)
+        #: the design of an edit that is not complete, by the thread that makes it
+        self._drafts: dict[int, Design] = {}
+        self._lock = threading.RLock()
+        self._slots: dict[str, Slot] = {}
 
-    # Declare
+    @classmethod
+    def compose(
+        cls,
+        first: Network,
+        /,
+        *others: Network,
+        connections: Iterable[tuple[str, str]] = (),
+        name: str | None = None,
+        store: Keyspace | None = None,
+        effects: Effects | None = None,
+        placement: Placement | None = None,
+    ) -> Self:
+        """Return a new network on the graph of the first one. It has a copy of each network as a subgraph with its name.
 
-    def add(
-        self,
-        name: str,
-        actor: Actor | type[Actor] | FunctionActor[..., Any],
-        *,
-        config: Mapping[str, Any] | None = None,
-    ) -> None:
+        :param connections: pairs of ports with these names in front, such as `("left.scale.out", "right.numbers")`
+        :param name: the name of the result. None: the names of the networks, joined by `-`
+        :raises WiringError: if two networks have the same name, or a connection names a port that does not exist
+        :raises SchemaMismatch: if the types of two connected ports differ
+        """
+        name = name or "-".join(part.name for part in (first, *others))
+        whole = cls(first._graph, name, store=store, effects=effects, placement=placement)
+        for part in (first, *others):
+            whole.add(part.name, part)
+        for source, sink in connections:
+            whole.connect(source, sink)
+        return whole
+
+    # Declare and edit
+
+    def add(self, name: str, actor: Addable, **options: Unpack[ActorOptions]) -> None:
         """Add an actor.
 
-        :param actor: an actor, which must not be part of a network yet; or a class or function, which can be used many times
-        :param config: the settings of the actor, checked against its class `Config`
-        :raises WiringError: if the name is taken or not valid, if the actor was already added or has no input, if the settings or
-            the state of the actor are not valid, or if the network is running; nothing was added
+        :param actor: an instance, which must not be part of a network yet; or a class, function or template, which can be used
+            many times; or a network, which is copied as a subgraph with actors and states of its own
+        :param config: the settings of the actor, checked against its class `Config`; or the parameters of a subgraph
+        :param run: where its ticks run. `inline` (the default): in the thread that publishes. `thread`, `process`, or `loop`
+            (the default for coroutines): elsewhere, with a queue at each input
+        :param workers: the number of threads or processes. Emitted values keep the order of the inputs
+        :param parallel: how many ticks run at once in a loop. Emitted values keep the order of the inputs
+        :param deadline: seconds after which a tick has failed, including waits for credit. Its process is killed, its task
+            cancelled, or its thread abandoned
+        :param on_failure: what happens after a tick has failed. For a subgraph: for its actors that have no policy
+        :param on: the node that runs it, if the network has a placement
+        :param types: a type or schema for generic ports, by their names
+        :param use: what a file calls the actor. None: the name of its template, class or function
+        :raises WiringError: if the name is taken or not valid, the instance was already added, or an option, a setting or the
+            state is not valid; nothing was added
+        :raises SchemaMismatch: if one of `types` does not fit its port
         """
-        self._check_stopped()
-        if not name or "." in name or "/" in name or name in self._places:
-            raise WiringError(
-                f"{self.name} cannot have an actor with the name {name!r}",
-                fix="use a name that is not taken, without '.' and '/'",
-                item=name,
-            )
-        made = _instance(actor, name)
-        inputs, outputs = ports_of(type(made), In), ports_of(type(made), Out)
-        if not inputs:
-            raise WiringError(
-                f"the actor {name} has no input", fix="declare one: it runs for each event", item=name
-            )
-        ports: dict[str, In[Any] | Out[Any]] = {**inputs, **outputs}
-        routes = {
-            port: route(self.name, name, port, schema=made_of.schema) for port, made_of in ports.items()
-        }
-        settings = _config(made, name, config)
-        step = Step(name, type(made), made.run, routes, self._report)
-        place = _Place(made, routes, _fold(made, name, step))
-        claim(made, f"{self.name}/{name}", settings)
-        self._places[name] = place
+        self._declare(Design.add, name, self._use(actor, options))
 
-    def connect(self, source: str, sink: str, *, flow: FlowPolicy | None = None) -> None:
-        """Connect an output to an input, such as `first.out` to `second.value`. Every connection gets all events.
+    def connect(
+        self, source: str, sink: str, *, flow: FlowPolicy | None = None, durable: bool = False
+    ) -> None:
+        """Connect an output to an input, such as `first.out` to `second.value`. Every connection gets all events, in order.
 
-        :param flow: what happens when the reader is slow; see `Graph.connect`
-        :raises WiringError: if there is no such output or input, if the two are already connected, if the connection would close a
-            cycle, or if the network is running
+        By default nothing is lost: when the input is full, the sender waits.
+
+        :param flow: makes the connection lossy. With `backpressure="isolate"`, events that find the input full are dropped.
+            With an `overflow` rule that drops, it has a queue of its own. Drops are counted
+        :param durable: events wait in the store of the network, so the sender waits only for the disk
+        :raises WiringError: if there is no such output or input, if the two are already connected, or if the connection would
+            close a cycle in which all actors run inline or no connection is lossy or durable
         :raises SchemaMismatch: if the types of the two ports differ
         """
-        self._check_stopped()
-        start, end = self._find(source, Out), self._find(sink, In)
-        if start.schema.id != end.schema.id:
-            raise SchemaMismatch(
-                f"{source} has the type {start.schema.name}, and {sink} has the type {end.schema.name}",
-                fix="add an actor between them that converts the values",
-                route=sink,
-                expected=end.schema.name,
-                found=start.schema.name,
-            )
-        if any((known.source, known.sink) == (start, end) for known in self._connections):
-            raise WiringError(f"{source} is already connected to {sink}", fix="connect them once", item=sink)
-        actors = (self._actor_of(source), self._actor_of(sink))
-        path = _path([known.actors for known in self._connections], actors[1], actors[0])
-        if path:
-            raise WiringError(
-                f"the connection {source} -> {sink} would close the cycle {' -> '.join((actors[0], *path))}",
-                fix="leave out one of its connections, or pass the events through a mailbox of the graph",
-                item=sink,
-            )
-        self._connections.append(_Connection(actors, start, end, flow))
+        self._declare(Design.connect, ConnectionSpec(source=source, sink=sink, flow=flow, durable=durable))
 
     def expose(self, name: str, port: str) -> None:
-        """Give a port a name of its own in the network. `publish`, `connect` and `route` accept it.
+        """Give a port a name of its own. `publish`, `connect` and `route` accept it, and a subgraph `x` has it as `x.name`.
 
-        :raises WiringError: if there is no such port, or the name is taken or contains `.`
+        :raises WiringError: if there is no such port, or the name is taken or contains `.` or `/`
         """
-        if not name or "." in name or name in self._exposed:
-            raise WiringError(
-                f"{self.name} cannot have a port with the name {name!r}",
-                fix="use a name that is not taken, without '.'",
-                item=name,
-            )
-        self.route(port)
-        self._exposed[name] = self._exposed.get(port, port)
+        self._declare(Design.expose, name, port)
 
-    def check(self) -> list[str]:
-        """Return a warning for each input that is neither connected nor exposed, and has no events yet."""
-        fed = {known.sink for known in self._connections} | {
-            self.route(port) for port in self._exposed.values()
-        }
-        return [
-            f"nothing is connected to {name}.{port}"
-            for name, place in self._places.items()
-            for port in ports_of(type(place.actor), In)
-            if place.routes[port] not in fed and place.routes[port] not in self._initial
-        ]
+    def parameter(self, name: str, *settings: str) -> None:
+        """Declare a parameter, which `config` can set when this network is added to another one.
+
+        :param settings: the settings that get its value, such as `match.fee`
+        :raises WiringError: if the name is taken or not valid, or there is no such setting
+        """
+        self._declare(Design.parameter, name, settings)
+
+    def group(self, name: str, actors: Iterable[str]) -> None:
+        """Put actors into a box in diagrams. A group without actors is removed.
+
+        :raises WiringError: if there is no such actor
+        """
+        self._declare(Design.group, name, tuple(actors))
+
+    def note(self, about: str, text: str) -> None:
+        """Set the note that diagrams show for an actor, a group, or with `""` the network. An empty text removes it.
+
+        :raises WiringError: if there is no such actor or group
+        """
+        self._declare(Design.note, about, text)
+
+    @property
+    def properties(self) -> dict[str, Any]:
+        """Free data that is saved with the network."""
+        return self._design.properties
+
+    def disconnect(self, source: str, sink: str) -> None:
+        """Remove a connection. Events that have reached the input are still processed.
+
+        :raises WiringError: if there is no such connection, or it is durable and events wait in it
+        """
+        with self.edit():
+            self._design.disconnect(source, sink)
+
+    def remove(self, name: str) -> None:
+        """Remove an actor with its state, connections and exposed names. Events that wait in it are reported as `dropped`.
+
+        :raises WiringError: if there is no such actor, or events wait in one of its durable connections
+        """
+        with self.edit():
+            self._design.remove(name)
+
+    def rename(self, name: str, to: str) -> None:
+        """Rename an actor. It keeps its state, its events and its connections. Its ports get new routes.
+
+        :raises WiringError: if there is no such actor, the new name is taken or not valid, or events wait in one of its
+            durable connections
+        """
+        with self.edit():
+            self._design.rename(name, to)
+
+    def replace(self, name: str, actor: Addable, **options: Unpack[ActorOptions]) -> None:
+        """Put another actor in the place of one, between two ticks. No event is lost or repeated.
+
+        It gets the connections, the events that wait, the pools, and the fields of the state that have the same name.
+
+        :param options: as for `add`. Where and how the actor runs stays as it was, unless it is given. `config` does not
+        :raises WiringError: as for `add`; if it lacks a port that is in use; or if events wait, and it has other inputs or
+            another rule of waiting. The old actor continues
+        :raises SchemaMismatch: if a port has another type than before
+        """
+        with self.edit():
+            before = self._design.use_of(name).spec
+            kind = actor.kind if isinstance(actor, Blueprint) else actor
+            apart = issubclass(kind if isinstance(kind, type) else type(kind), NativeActor)
+            names = ["on"] if apart else ["on", "on_failure"]
+            if not apart and not isinstance(actor, Network) and options.get("run", before.run) == before.run:
+                names += ["run", "workers", "parallel", "deadline"]
+            self._design.replace(
+                name, self._use(actor, {key: getattr(before, key) for key in names} | dict(options))
+            )
+
+    @contextlib.contextmanager
+    def edit(self) -> Generator[None]:
+        """Apply the changes of a `with` block together at its end, or not at all if one of them or the block raises.
+
+        No event sees only some of them. Ticks of actors that leave get 30 s to end, and are repeated after that.
+
+        :raises WiringError: in an observer or an actor of this network
+        :raises Exception: at the end of the block, the errors of `start`; the network runs as before
+        """
+        self._runtime.require_outside()
+        with self._lock:
+            thread, before = threading.get_ident(), self._design
+            self._drafts[thread] = before.copy()
+            try:
+                yield
+                if before is self._committed and self._runtime.running:
+                    self._runtime.run(self._design.topology)
+            except BaseException:
+                before.take_over(self._design)
+                self._drafts[thread] = before
+                raise
+            else:
+                self._design.take_over(before)
+            finally:
+                if before is self._committed:
+                    self._committed, self._slots = self._drafts.pop(thread), {}
 
     # Run
 
     def start(self) -> None:
-        """Start all actors, then deliver the events that were published before. Does nothing if the network is running.
+        """Start all actors or none, then deliver the events that wait. Does nothing if the network is running.
 
-        An actor that ran before continues with the state that it had.
+        An actor that ran before continues with its state and its events.
 
-        :raises WiringError: if the actors are part of a cycle through other operators, or another network has the same name;
-            nothing was started
+        :raises WiringError: if the actors are part of a cycle through other operators, another network has the same name, a
+            durable connection has no store, or a process cannot start
+        :raises SchemaMismatch: if the type that a generic actor emits does not fit its reader
+        :raises StoreDamaged: if a stored state cannot be read
+        :raises Exception: what the method `start` of an actor or the placement raised
         """
-        if self._part is not None:
-            return
-        taken = {info.name for info in self._graph.operators()}
-        double = next((name for name in self._places if f"{self.name}/{name}" in taken), None)
-        if double is not None:
-            raise WiringError(
-                f"another network runs {self.name}/{double}",
-                fix="give each network its own name",
-                item=self.name,
-            )
-        with self._graph.part(self.name) as part:
-            self._operators = {name: self._install(name, place) for name, place in self._places.items()}
-            for known in self._connections:
-                self._graph.connect(known.source, known.sink, flow=known.flow)
-            for name, state in self._saved.items():
-                self._operators[name].restore(state)
-        self._part = part
-        self._report(NetworkEvent(kind="started"))
-        self._initial.start()
-
-    def close(self) -> None:
-        """Stop the network. `start` continues with the state of all actors and the events that wait. Idempotent.
-
-        Events that `publish` gets until then are kept. An event that another thread publishes during the call may be lost.
-
-        :raises WiringError: if the state of an actor cannot be saved; the network has stopped, and all states are lost
-        """
-        part, self._part = self._part, None
-        if part is None:
-            return
-        self._initial.stop()
-        self._saved = {}
-        try:
-            self._saved = {name: operator.checkpoint() for name, operator in self._operators.items()}
-        finally:
-            part.close()
-            self._report(NetworkEvent(kind="stopped"))
+        self._runtime.require_outside()
+        with self._lock:
+            if not self._runtime.running:
+                self._runtime.run(self._committed.topology)
 
     def publish(self, port: str, value: Any) -> None:
-        """Publish a value on an input. Before the network is started, the value is kept and delivered at the start.
+        """Publish a value on an input. While the network is stopped, the value is kept. Each input gets its values in order.
 
-        Waits for room if the actor holds as many events of this input as its capacity allows.
+        Waits while the input is full, except in observers and in actors of this network, whose values are kept instead.
+        Values that are published before an actor first runs are its initial events. With a store, they are left out if the
+        last run had the same ones for this input. Other values are on disk after `sync`.
 
         :param port: the actor and its input, such as `first.value`, or an exposed name
         :raises EncodeError: if the value does not fit the type of the input; nothing was published
-        :raises WiringError: if there is no such input
-        :raises QueueFull: if 1,048,576 events wait for the start
+        :raises WiringError: if there is no such input, or it runs on another node
+        :raises QueueFull: if 1,048,576 values are kept
         """
-        r = self._find(port, In)
-        if self._part is None or r in self._initial:
-            self._initial.add(r, value)
-            self._initial.deliver()
-        else:
-            self._graph.publish(r, value)
+        slot = self._slots.get(port) or self._slot(port)
+        if slot is None:
+            with self._lock:
+                if (slot := self._slot(port)) is None:
+                    return self._design.publish(port, value)
+        self._runtime.backlog.publish(slot, value)
+
+    def sync(self) -> None:
+        """Wait until all values that were published and all complete ticks are on disk.
+
+        :raises WiringError: if the network has no store or does not run, or in an observer or one of its actors
+        :raises StoreUnavailable: if the store cannot be written
+        """
+        self._runtime.require_outside()
+        with self._lock:
+            if self._runtime.store is None or not self._runtime.running:
+                raise WiringError(
+                    f"{self.name} does not run with a store", fix="pass store=, and start it", item=self.name
+                )
+            self._runtime.store.commit()
+
+    def drain(self, timeout: float = TIMEOUT_S) -> bool:
+        """Wait until all events that can be processed are, and let actors emit what they have collected. The network runs on.
+
+        Return False after `timeout` seconds, or if a failure has stopped an actor. Events without a partner stay.
+
+        :raises WiringError: in an observer or an actor of this network
+        :raises StoreUnavailable: if the store cannot be written
+        """
+        self._runtime.require_outside()
+        with self._lock:
+            return not self._runtime.running or self._runtime.drain(timeout, closing=False)
+
+    def close(self, *, drain: bool = False, timeout: float = TIMEOUT_S) -> None:
+        """Stop the network. `start` continues with all states and all events that wait. Idempotent.
+
+        :param drain: first stop the sources and `drain`
+        :param timeout: seconds for that and for the ticks that run. Those that take longer are repeated after the next start
+        :raises WiringError: in an observer or an actor of this network
+        :raises StoreUnavailable: if the store cannot be written; the network has stopped
+        """
+        self._runtime.require_outside()
+        with self._lock:
+            if self._runtime.running:
+                end = time.monotonic() + timeout
+                try:
+                    if drain:
+                        self._runtime.drain(timeout, closing=True)
+                finally:
+                    self._runtime.stop(end - time.monotonic())
+
+    def serve(self, *, timeout: float = TIMEOUT_S) -> None:
+        """Start the network, and wait for SIGTERM, Ctrl-C or `close`. Then drain and stop. Raises the errors of both.
+
+        :param timeout: as for `close`. A second signal does what it did before this call
+        :raises WiringError: outside of the main thread, which alone gets signals
+        """
+        if threading.current_thread() is not threading.main_thread():
+            raise WiringError("only the main thread can serve", fix="use start and close", item=self.name)
+        got: list[int] = []
+        with contextlib.ExitStack() as handlers:
+            for number in (signal.SIGTERM, signal.SIGINT):
+                handlers.callback(
+                    signal.signal, number, signal.signal(number, lambda number, _: got.append(number))
+                )
+            self.start()
+            while self._runtime.running and not got:
+                time.sleep(0.1)
+        self.close(drain=True, timeout=timeout)
+
+    def redrive(self, name: str, *, discard: bool = False) -> int:
+        """Repeat the dead letters of an actor or a subgraph, oldest first and with the same tick ids. Return their number.
+
+        :param discard: delete them instead
+        :raises WiringError: if no such actor runs here
+        """
+        return sum(step.control("discard" if discard else "redrive") for step in self._steps(name))
+
+    def resume(self, name: str) -> None:
+        """Let an actor that a failure has stopped continue, with the tick that failed. Also takes a subgraph.
+
+        :raises WiringError: if no such actor runs here
+        """
+        for step in self._steps(name):
+            step.control("resume")
 
     # Look
 
     def route(self, port: str) -> Route[Any]:
-        """Return the route of a port.
+        """Return the route of a port. A generic port keeps its type from now on, so connect it first.
 
         :param port: the actor and its port, such as `first.out`, or an exposed name
         :raises WiringError: if there is no such port
         """
-        address = self._exposed.get(port, port)
-        name, _, own = address.partition(".")
-        place = self._places.get(name)
-        if place is None or own not in place.routes:
-            ports = (f"{actor}.{known}" for actor, place in self._places.items() for known in place.routes)
-            raise unknown("port", port, [*ports, *self._exposed])
-        return place.routes[own]
+        topology = self._design.topology
+        return topology.route(topology.find(port))
+
+    def check(self) -> list[str]:
+        """Return a warning for each input that is neither connected nor exposed, and has no initial events."""
+        topology = self._design.topology
+        wired = topology.wired()
+        ports = (f"{name}.{own}" for name, member in topology.members.items() for own in member.inputs)
+        return [f"nothing is connected to {port}" for port in ports if port not in wired]
+
+    def describe(self) -> NetworkSpec:
+        """Return what was declared, as plain data."""
+        return self._design.describe()
+
+    def actors(self) -> list[ActorInfo]:
+        """Return all actors, including those of subgraphs, with the types of their ports.
+
+        :raises SchemaMismatch: if the type that a generic actor emits does not fit its reader
+        """
+        topology = self._design.topology
+        schemas = topology.schemas()
+        return [
+            ActorInfo(
+                name,
+                member.spec.use,
+                member.run,
+                member.spec.on,
+                {own: schemas[f"{name}.{own}"] for own in member.inputs},
+                {own: schemas[f"{name}.{own}"] for own in member.outputs},
+                member.actor,
+            )
+            for name, member in topology.members.items()
+        ]
+
+    def connections(self) -> list[ConnectionSpec]:
+        """Return all connections, including those of subgraphs, with the full names of their ports."""
+        return [*self._design.topology.connections.values()]
 
     def events(self, timeout: float | None = None) -> Iterator[NetworkEvent]:
-        """Iterate over what the network reports: that it started or stopped, and each tick that failed.
+        """Iterate over what the network reports: that it started or stopped, each failure, and what followed from it.
 
         The last 1,024 reports wait for the reader; `missed` counts the others. Each report is returned once.
 
@@ -292,141 +446,71 @@ class Network(Closing):
 
         :param timeout: end after this many seconds without a report. None: end when the network stops
         """
-        for event in self._reports.blocking(0 if timeout is None and self._part is None else timeout):
-            yield event.value
-            if timeout is None and event.value.kind == "stopped":
+        for event in self._runtime.reports.read(
+            0 if timeout is None and not self._runtime.running else timeout
+        ):
+            yield event
+            if timeout is None and (event.kind, event.actor) == ("stopped", "") and not self._runtime.running:
                 return
 
     @property
     def missed(self) -> int:
         """The number of reports that `events` has lost because the reader was too slow."""
-        return self._unreported + sum(self._reports.counters.dropped.values())
+        return self._runtime.reports.missed
 
     # Inner parts
 
-    def _find(self, port: str, kind: type[In[Any] | Out[Any]]) -> Route[Any]:
-        """Return the route of an input or an output.
+    @property
+    def _design(self) -> Design:
+        return self._drafts.get(threading.get_ident(), self._committed)
 
-        :raises WiringError: if there is no such port, or it is of the other kind
-        """
-        found = self.route(port)
-        own = self._exposed.get(port, port).partition(".")[2]
-        if own not in ports_of(type(self._places[self._actor_of(port)].actor), kind):
-            wanted = "an input" if kind is In else "an output"
-            raise WiringError(f"{port} is not {wanted}", fix="connect outputs to inputs", item=port)
-        return found
+    def _declare(self, change: Callable[..., None], *given: Any) -> None:
+        """Make a change that is complete in itself. It needs an edit only while the network runs."""
+        if self._runtime.running:
+            self._runtime.require_outside()
+        with (
+            self._lock,
+            self.edit() if self._runtime.running and not self._drafts else contextlib.nullcontext(),
+        ):
+            change(self._design, *given)
 
-    def _actor_of(self, port: str) -> str:
-        """Return the name of the actor that has a port."""
-        return self._exposed.get(port, port).partition(".")[0]
+    def _slot(self, port: str) -> Slot | None:
+        """Return an input, or None if its actor has never run."""
+        slots, design = self._slots, self._design
+        name, _, own = design.topology.find(port, In).rpartition(".")
+        key = design.topology.members[name].key
+        if key not in self._runtime.begun:
+            return None
+        if design is self._committed:
+            slots[port] = (key, own)
+        return key, own
 
-    def _check_stopped(self) -> None:
-        if self._part is not None:
-            raise WiringError(
-                f"the network {self.name} is running",
-                fix="close it, change it, and start it again",
-                item=self.name,
+    def _steps(self, name: str) -> list[LocalStep]:
+        actors = self._runtime.actors.copy()
+        found = [actor for full, actor in actors.items() if f"{full}.".startswith(f"{name}.")]
+        if not found:
+            raise unknown("running actor", name, actors)
+        return [actor.step for actor in found if actor.step is not None]
+
+    @staticmethod
+    def _use(actor: Addable, options: Mapping[str, Any]) -> Use:
+        for option in options:
+            if option not in ActorOptions.__annotations__:
+                raise unknown("option", option, ActorOptions.__annotations__)
+        given = {key: value for key, value in options.items() if value is not None}
+        types = {port: schema_of(kind) for port, kind in given.pop("types", {}).items()}
+        given["config"] = {
+            **(actor.config if isinstance(actor, Blueprint) else {}),
+            **given.get("config", {}),
+        }
+        if isinstance(actor, Network):
+            given["network"] = actor.describe()
+        else:
+            given.setdefault(
+                "use",
+                actor.use
+                if isinstance(actor, Blueprint)
+                else getattr(actor, "__name__", type(actor).__name__),
             )
-
-    def _install(self, name: str, place: _Place) -> Operator:
-        """Install an actor as an operator: collect its inputs, call it, and send each result to its output."""
-        inputs, outputs = ports_of(type(place.actor), In), ports_of(type(place.actor), Out)
-        wait = place.actor.wait
-        config: dict[str, Any] = {"wait": wait, "capacity": [port.capacity for port in inputs.values()]}
-        if isinstance(wait, ByKey):
-            config |= {"wait": "by_key", "by": [wait.key.form] * len(inputs)}
-        first, *others = (place.routes[port] for port in inputs)
-        collect = Stage("tick", config, tuple(Port(number, r) for number, r in enumerate(others, 1)))
-        stages = [collect, Stage("foreign", {"way": "emit"}, function=place.step)]
-        if outputs:
-            sides = {str(number): place.routes[port] for number, port in enumerate(outputs)}
-            stages.append(Stage("scatter", {"ways": len(outputs), "by": "given"}, sides=sides))
-        pipe = self._graph.pipe(first).stage(*stages, label="actor")
-        return pipe.install(name=f"{self.name}/{name}")
-
-    def _report(self, event: NetworkEvent, uncounted: Exception | None = None) -> None:
-        """Publish a report.
-
-        :param uncounted: an exception that the engine did not see, so that it is counted here
-        """
-        if uncounted is not None:
-            report_failure(self._graph, self._operators[event.actor].number, uncounted)
-        try:
-            self._graph.try_publish(self._reports_to, event)
-        except MeshfoldError:
-            self._unreported += 1
-
-
-def _path(connections: list[tuple[str, str]], start: str, end: str) -> list[str]:
-    """Return the actors from `start` to `end` along the connections. Empty if `end` cannot be reached."""
-    paths, following = {start: [start]}, [start]
-    while following and end not in paths:
-        at = following.pop()
-        for source, sink in connections:
-            if source == at and sink not in paths:
-                paths[sink] = [*paths[at], sink]
-                following.append(sink)
-    return paths.get(end, [])
-
-
-def _instance(actor: object, name: str) -> Actor:
-    """Return the actor to add: the given one, or a new one of a class or function.
-
-    :raises WiringError: if it is none of these, if the class needs arguments or has no `run`, or if `run` is a coroutine
-    """
-    kind = actor.kind if isinstance(actor, FunctionActor) else actor
-    try:
-        made = kind() if isinstance(kind, type) and issubclass(kind, Actor) else kind
-    except TypeError as error:
-        raise WiringError(f"{name} cannot be made: {error}", fix="add an instance", item=name) from error
-    if not isinstance(made, Actor):
-        raise WiringError(
-            f"{actor!r:.100} is not an actor",
-            fix="use a subclass of Actor, or a function with the decorator @actor",
-            item=name,
-        )
-    if inspect.iscoroutinefunction(made.run):
-        raise WiringError(
-            f"{name}.run is a coroutine, but actors run in the thread that publishes",
-            fix="make it a plain method",
-            item=name,
-        )
-    return made
-
-
-def _config(actor: Actor, name: str, given: Mapping[str, Any] | None) -> Any:
-    """Return the settings of an actor as an instance of its class `Config`. None if it has none.
-
-    :raises WiringError: if a setting is unknown, is missing, or has another type
-    """
-    kind = getattr(actor, "Config", None)
-    settings = dict(given or {})
-    known = [] if kind is None else [field.name for field in dataclasses.fields(kind)]
-    for setting in settings:
-        if setting not in known:
-            raise unknown("setting", f"{name}.{setting}", [f"{name}.{field}" for field in known])
-    if kind is None:
-        return None
-    try:
-        return msgspec.convert(settings, kind)
-    except msgspec.ValidationError as error:
-        raise WiringError(
-            f"the settings of {name} are not valid: {error}", fix="pass them in config", item=name
-        ) from None
-
-
-def _fold(actor: Actor, name: str, step: Step) -> Fold:
-    """Return the function that calls an actor, with the initial state.
-
-    :raises WiringError: if the state has no defaults, or cannot be saved
-    """
-    kind = getattr(actor, "State", None)
-    try:
-        initial = None if kind is None else kind()
-    except TypeError as error:
-        raise WiringError(
-            f"the state of {name} cannot be made: {error}", fix="give every field a default", item=name
-        ) from None
-    fold = Fold(step, initial, pair=True)
-    fold.save()
-    return fold
+        spec = ActorSpec(**given, types={port: schema.descriptor() for port, schema in types.items()})
+        return Use(actor._design.copy() if isinstance(actor, Network) else actor, spec, types)

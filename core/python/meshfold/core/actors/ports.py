@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
@@ -9,7 +10,19 @@ from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.schema import Schema
 
-__all__ = ("CAPACITY_EVENTS", "PORTS_MAX", "ByKey", "In", "Out", "Wait", "by_key", "check_wait", "ports_of")
+__all__ = (
+    "CAPACITY_EVENTS",
+    "PORTS_MAX",
+    "ByKey",
+    "In",
+    "Out",
+    "Var",
+    "Wait",
+    "by_key",
+    "check_wait",
+    "ports_of",
+    "schema_of",
+)
 
 T = TypeVar("T")
 P = TypeVar("P", bound="In[Any] | Out[Any]")
@@ -20,46 +33,78 @@ PORTS_MAX: Final = 64
 CAPACITY_EVENTS: Final = 256
 
 
-class In(Generic[T]):
-    """An input of an actor. Declare it in the class of the actor. Its name is the name of the attribute.
+@dataclass(frozen=True, slots=True)
+class Var:
+    """The type of a generic port. Ports of one actor whose variables have the same name have the same schema.
 
-    :param of: the type of the values: any type that `Schema.of` accepts, or a `Schema`
-    :param capacity: how many events may wait here while other inputs have none
+    The schema comes from the connections, from `Network.add(types=...)`, from `Actor.infer`, or else from the default.
+
+    :param kinds: the kinds of schemas that are allowed, such as `("int", "float")`. Empty: all
+    :param default: a type or a schema
+    """
+
+    name: str
+    kinds: tuple[str, ...] = ()
+    default: Any = Any
+
+
+_schema_of_type = functools.lru_cache(maxsize=256)(Schema.of)
+
+
+def schema_of(of: Any) -> Schema[Any]:
+    """Return a schema, the schema of a type, or the default of a variable.
+
+    :raises SchemaMismatch: if the type is not supported
+    """
+    if isinstance(of, Var):
+        return schema_of(of.default)
+    if isinstance(of, Schema):
+        return of
+    return _schema_of_type(of) if of.__hash__ else Schema.of(of)
+
+
+class In(Generic[T]):
+    """An input of an actor. Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
+
+    :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
+    :param capacity: how many events may wait here, for other inputs or for the actor. Then producers wait
     :raises SchemaMismatch: if the type is not supported
     :raises WiringError: if the capacity is below 1
     """
 
-    def __init__(self, of: type[T] | Schema[T], *, capacity: int = CAPACITY_EVENTS) -> None:
+    def __init__(self, of: type[T] | Schema[T] | Var, *, capacity: int = CAPACITY_EVENTS) -> None:
         if capacity < 1:
             raise WiringError(
                 f"an input cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
             )
         self.name = ""
-        self.schema: Schema[T] = of if isinstance(of, Schema) else Schema.of(of)
+        self.schema: Schema[T] = schema_of(of)
+        self.of = of if isinstance(of, Var) else self.schema
         self.capacity = capacity
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self.name = self.name or name
+        self.name = self.name or name.removesuffix("_")
 
     def __repr__(self) -> str:
         return f"<In {self.name} of {self.schema.name}>"
 
 
 class Out(Generic[T]):
-    """An output of an actor. Declare it in the class of the actor. Its name is the name of the attribute.
+    """An output of an actor. Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
 
-    :param of: the type of the values: any type that `Schema.of` accepts, or a `Schema`
+    :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
     :param collapse: send only the last value that a tick emits here
     :raises SchemaMismatch: if the type is not supported
     """
 
-    def __init__(self, of: type[T] | Schema[T], *, collapse: bool = False) -> None:
+    def __init__(self, of: type[T] | Schema[T] | Var, *, collapse: bool = False) -> None:
         self.name = ""
-        self.schema: Schema[T] = of if isinstance(of, Schema) else Schema.of(of)
+        self.schema: Schema[T] = schema_of(of)
+        self.of = of if isinstance(of, Var) else self.schema
         self.collapse = collapse
 
     def __set_name__(self, owner: type, name: str) -> None:
-        self.name = self.name or name
+        self.name = self.name or name.removesuffix("_")
 
     def __repr__(self) -> str:
         return f"<Out {self.name} of {self.schema.name}>"
@@ -114,4 +159,4 @@ def ports_of(actor: type, kind: type[P]) -> dict[str, P]:
                 found[name] = port
             else:
                 found.pop(name, None)
-    return found
+    return {name.removesuffix("_"): port for name, port in found.items()}

@@ -2,27 +2,107 @@
 
 from __future__ import annotations
 
-from typing import Literal
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.model.route import route
+from meshfold.core.schema import Schema
 
-__all__ = ("NetworkEvent",)
+if TYPE_CHECKING:
+    from meshfold.core.kernel.kernel import Kernel
+
+__all__ = ("REPORT", "NetworkEvent", "Reports", "reason_of")
+
+#: How many reports wait for a reader of `Network.events`.
+_REPORTS_MAX: Final = 1024
+#: The longest text of an error in a report, in characters.
+_REASON_MAX: Final = 2000
+#: A port that stays full is reported this often, in seconds.
+_FULL_EVERY_S: Final = 10.0
+#: How often a reader looks at the graph, in seconds. Deferred events fail only when somebody does.
+_LOOK_S: Final = 0.25
 
 
 class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
     """Something that happened in a network. Read them with `Network.events`.
 
-    :param kind: `started` or `stopped` for the network, `failed` for a tick
-    :param actor: the actor whose tick failed
+    :param kind: `started` or `stopped` for the network. `failed` for a tick, and then what its policy did: `retried`,
+        `restarted`, `dead_letter` or `stopped`. `abandoned`: a thread did not end its tick in time. `full`: somebody waits
+        for credit. `dropped`: an edit has removed events that waited
+    :param actor: the actor. Empty if it is about the whole network
+    :param port: the port that is full
     :param tick: the id of the tick
     :param attempt: how often the tick was tried, from 1
-    :param error: the type and message of the exception
+    :param error: the type and message of the exception, or what was lost
     :param inputs: the ids of the events that the tick had
     """
 
-    kind: Literal["started", "failed", "stopped"]
+    kind: Literal[
+        "started", "failed", "retried", "restarted", "dead_letter", "abandoned", "full", "dropped", "stopped"
+    ]
     actor: str = ""
+    port: str = ""
     tick: str = ""
     attempt: int = 0
     error: str = ""
     inputs: tuple[str, ...] = ()
+
+
+#: The schema of reports and of dead letters.
+REPORT: Final = Schema.json(NetworkEvent)
+
+
+def reason_of(error: BaseException) -> str:
+    """Return an exception as a text of bounded length that can be encoded."""
+    try:
+        text = f"{type(error).__name__}: {error}"
+    except Exception:  # noqa: BLE001 - its `__str__` is the actor's code
+        text = type(error).__name__
+    return text[:_REASON_MAX].encode(errors="replace").decode()
+
+
+class Reports:
+    """The debug route of a network, and the queue behind `Network.events`. Reporting never waits and never raises."""
+
+    def __init__(self, graph: Kernel, network: str) -> None:
+        self._graph = graph
+        self._route = route(network, "network", "events", schema=REPORT, plane="debug", variant="debug")
+        self._queue = graph.stream(self._route, replay_latest=False, capacity=_REPORTS_MAX)
+        self._unreported = 0
+        self._full: set[tuple[str, str]] = set()
+        self._full_since = time.monotonic()
+
+    def add(self, event: NetworkEvent) -> None:
+        """Publish a report."""
+        try:
+            self._graph.try_publish(self._route, event)
+        except MeshfoldError:
+            self._unreported += 1
+
+    def full(self, actor: str, port: str) -> None:
+        """Report that a port has no credit, unless that was reported a moment ago."""
+        if time.monotonic() - self._full_since > _FULL_EVERY_S:
+            self._full, self._full_since = set(), time.monotonic()
+        if (actor, port) not in self._full:
+            self._full.add((actor, port))
+            self.add(NetworkEvent(kind="full", actor=actor, port=port))
+
+    def read(self, timeout: float | None) -> Iterator[NetworkEvent]:
+        """Iterate over the reports, until there was none for `timeout` seconds or the graph is closed."""
+        left = timeout
+        while True:
+            wait, began = _LOOK_S if left is None else min(left, _LOOK_S), time.monotonic()
+            event = next(self._queue.blocking(wait), None)
+            if event is not None:
+                left = timeout
+                yield event.value
+            elif time.monotonic() - began < wait / 2 or (left is not None and (left := left - wait) <= 0):
+                return
+
+    @property
+    def missed(self) -> int:
+        """The number of reports that were lost."""
+        return self._unreported + sum(self._queue.counters.dropped.values())

@@ -1,82 +1,55 @@
-"""Ticks: one call of an actor, with its inputs, its state and what it emits. `Step` makes them for the engine."""
+"""Ticks: one call of an actor, with its inputs, its state and what it emits."""
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+import math
+import time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from meshfold.core.actors.names import unknown
-from meshfold.core.actors.ports import In, Out, ports_of
-from meshfold.core.actors.report import NetworkEvent
-from meshfold.core.errors import WiringError
+from meshfold._native import TickBase
+from meshfold.core.actors.report import reason_of
+from meshfold.core.actors.state import POOL_ITEMS, POOLS_MAX, Memory, Pool, copy_of
+from meshfold.core.errors import WiringError, WouldBlock
+from meshfold.core.operators.stage import nanoseconds
 
 if TYPE_CHECKING:
-    from meshfold.core.model.event import Event
-    from meshfold.core.model.route import Route
+    from meshfold.core.actors.effects import Effects
+    from meshfold.core.actors.ports import Out
 
-__all__ = ("Failed", "Step", "Tick")
+__all__ = ("Ending", "Sender", "Tick")
 
 S = TypeVar("S")
 T = TypeVar("T")
 
+#: How long `asend` keeps a thread of the loop's executor waiting, in seconds.
+_WAIT_S: Final = 0.05
 
-class Failed(Exception):
-    """The reason why an actor ended a tick with `fail`, or did not end it."""
 
+@dataclass(slots=True)
+class Ending:
+    """How a tick has ended, if there is more to say than that it is done.
 
-class Tick(Generic[S]):
-    """One call of an actor. It is passed to `Actor.run`.
-
-    What a tick does takes effect together when `run` returns: all emitted values are sent in order, and the state is kept. If the
-    tick fails, nothing is sent and the state is that of before.
+    :param failure: why it failed
+    :param late: an exception after `done`. The result stands
+    :param timer: ns until `on_timer`. Negative: never. None: as before
+    :param pools: the pools that it has used
     """
 
-    __slots__ = ("_at", "_events", "_failure", "_made", "_over", "_state", "_step", "_touched")
+    failure: str | None = None
+    late: str | None = None
+    timer: int | None = None
+    pools: dict[str, Pool] = field(default_factory=dict[str, Pool])
 
-    def __init__(self, step: Step, state: S, at: int, events: tuple[Event[Any], ...]) -> None:
-        self._step = step
-        self._state = state
-        self._at = at
-        self._events = events
-        self._touched = False
-        self._over = False
-        self._failure: Exception | None = None
-        self._made: list[tuple[int, bytes]] = []
 
-    # Inputs
+class Tick(TickBase, Generic[S]):
+    """One call of an actor. It is passed to `Actor.run`. `tick[port]` is the value of an input.
 
-    @property
-    def id(self) -> str:
-        """The id of the event that completed the tick. It stays the same if the tick is repeated."""
-        return self._events[self._at if len(self._events) > 1 else 0].id
+    What a tick does takes effect together when `run` returns: the emitted values are sent in order, the state is kept, and
+    the inputs are acknowledged. If the tick fails, nothing is emitted and the state is that of before.
+    """
 
-    @property
-    def port(self) -> str:
-        """The name of the input whose event completed the tick."""
-        return self._step.inputs[self._at].name
-
-    def event(self, port: In[T]) -> Event[T]:
-        """Return the event of an input, with its envelope.
-
-        :raises WiringError: if the actor has no such input, or the input has no event in this tick
-        """
-        place = self._step.places.get(port)
-        if place is None:
-            raise self._step.undeclared(port.name, "input")
-        if len(self._events) == len(self._step.inputs):
-            return self._events[place]
-        if place != self._at:
-            raise WiringError(
-                f"{self._step.name}.{port.name} has no event in this tick",
-                fix="read the input that tick.port names, or wait for all inputs with wait = 'zip'",
-                item=f"{self._step.name}.{port.name}",
-            )
-        return self._events[0]
-
-    def __getitem__(self, port: In[T]) -> T:
-        """Return the value of an input. Raises the same errors as `event`."""
-        return self.event(port).value
+    __slots__ = ()
 
     # State
 
@@ -86,165 +59,189 @@ class Tick(Generic[S]):
 
         :raises WiringError: if the tick has ended
         """
-        self._check_open()
-        if not self._touched:
-            self._state = copy.deepcopy(self._state)
-            self._touched = True
-        return self._state
+        if self._over:
+            raise self._step.ended(self)
+        state: S = (self._memory or self._remember()).state
+        return state
 
-    # Results
+    def pool(self, name: str, *, items_max: int = POOL_ITEMS) -> Pool:
+        """Return a mapping that is part of the state. The first use of a name makes an empty one.
 
-    def emit(self, port: Out[T], value: T) -> None:
-        """Emit a value. It is sent after `run` has returned.
-
-        :raises EncodeError: if the value does not fit the type of the output
-        :raises WiringError: if the actor has no such output, or the tick has ended
+        :param items_max: the most entries. Adding another one raises `QueueFull`
+        :raises WiringError: if the tick has ended, the actor has 64 other pools, or several of its ticks run at once
         """
-        self._check_open()
-        self._made.append(self._step.encode(port, value))
+        used = self._ending().pools
+        if name not in used:
+            memory = self._memory or self._remember()
+            if self._step.concurrent or len({*memory.pools, name}) > POOLS_MAX:
+                raise WiringError(
+                    f"{self._step.name} cannot have the pool {name!r}",
+                    fix=f"use at most {POOLS_MAX} pools, and run one tick at a time",
+                    item=self._step.name,
+                )
+            memory.pools = {**memory.pools, name: dict(memory.pools.get(name, ()))}
+            used[name] = Pool(f"{self._step.name}.{name}", memory.pools[name], items_max)
+        return used[name]
 
-    def done(self, **outputs: Any) -> None:
-        """End the tick.
+    def _remember(self) -> Memory:
+        committed = self._step.memory
+        self._memory = memory = Memory(copy_of(committed.state), committed.pools)
+        return memory
 
-        :param outputs: values to emit before the end, by the names of their outputs
-        :raises EncodeError: if a value does not fit the type of its output; the tick has not ended
-        :raises WiringError: if the actor has no such output, or the tick has already ended
+    # Surroundings
+
+    @property
+    def effects(self) -> Effects | None:
+        """What the network may do outside the graph. None: nothing."""
+        return self._step.actor.effects
+
+    @property
+    def now(self) -> int:
+        """The wall-clock time of the graph, in ns."""
+        return self._step.now()
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the actor is about to stop or be replaced. A tick that runs for a long time should then end."""
+        return self._step.is_stopping()
+
+    def wake_after(self, seconds: float | None) -> None:
+        """Let `Actor.on_timer` be called, so long after this tick is complete. An actor has one timer, which this replaces.
+
+        :param seconds: by the graph's clock. None: clear the timer
+        :raises WiringError: if the actor has no `on_timer`, the time is negative, or the tick has ended
         """
-        self._check_open()
-        self._made += [self._step.encode(self._step.output(name), value) for name, value in outputs.items()]
-        self._over = True
+        self._step.require_timer()
+        self._ending().timer = -1 if seconds is None else nanoseconds(seconds or 1e-9, "seconds")
+
+    # Sending at once
+
+    def send(
+        self, port: Out[T] | str, value: T, *, key: str | None = None, timeout: float | None = None
+    ) -> None:
+        """Send a value now, before those that the tick emits. Without credit, wait while other threads run.
+
+        The value stays sent if the tick fails. If the tick is repeated, the values that it had already sent get the taint
+        DELIVERY_DUPLICATED. Inline actors and `start` cannot wait, so there this is `emit`. It raises the same errors.
+
+        :param timeout: the longest wait, in seconds. None: no limit
+        :raises WouldBlock: if there was no credit in that time; nothing was sent
+        """
+        if self._over or not self._step.waits or self.method == "start":
+            self.emit(port, value, key=key)
+        else:
+            self._step.send(self, (*self._step.encode(self, port, value), key), timeout)
+
+    def try_send(self, port: Out[T] | str, value: T, *, key: str | None = None) -> None:
+        """Send a value like `send`, but never wait.
+
+        :raises WouldBlock: if there is no credit; nothing was sent
+        """
+        self.send(port, value, key=key, timeout=0)
+
+    async def asend(
+        self,
+        port: Out[T] | str,
+        value: T,
+        *,
+        key: str | None = None,
+        timeout: float | None = None,  # noqa: ASYNC109 - the same parameters and errors as `send`
+    ) -> None:
+        """Send a value like `send`, and wait without blocking the event loop. If it is cancelled, nothing was sent."""
+        import asyncio
+
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while True:
+            try:
+                return self.try_send(port, value, key=key)
+            except WouldBlock:
+                if time.monotonic() >= end:
+                    raise
+            await asyncio.to_thread(self._step.credit, self, self._step.output(port), _WAIT_S)
+
+    def credit(self, port: Out[Any] | str) -> int:
+        """Return how many values can be sent on an output now without waiting.
+
+        :raises WiringError: if the actor has no such output
+        """
+        return self._step.credit(self, self._step.output(port), 0) or 0
+
+    def sender(self, port: Out[T] | str) -> Sender[T]:
+        """Return an object that sends on an output after this tick, from any thread, until the actor stops.
+
+        It is for sources that have a thread or a callback of their own. Ask for it in `start`.
+
+        :raises WiringError: if there is no such output, or the actor has no `start` or runs in a process
+        """
+        self._step.require_queue()
+        return Sender(self, port)
+
+    # The end
 
     def fail(self, reason: str) -> None:
-        """End the tick as a failure. Nothing is sent, and the state is that of before.
+        """End the tick as a failure. Nothing is emitted, and the state is that of before.
 
         :raises WiringError: if the tick has already ended
         """
-        self._check_open()
-        self._failure = Failed(reason)
+        self._ending().failure = reason_of(Failed(reason))
         self._over = True
 
-    def _check_open(self) -> None:
+    def _ending(self) -> Ending:
         if self._over:
-            raise WiringError(
-                f"this tick of {self._step.name} has already ended",
-                fix="call done or fail once, after everything else",
-                item=self._step.name,
-            )
+            raise self._step.ended(self)
+        ending: Ending = self._extras or Ending()
+        self._extras = ending
+        return ending
 
-    def end(self, error: Exception | None) -> tuple[S, list[tuple[int, bytes]]]:
-        """End the tick after `run` has returned or raised. Called by the network. Return the new state and the results.
+    def end(self, error: BaseException | None) -> Ending | None:
+        """Called by the network when the actor's method has returned or raised. Return None if the tick is simply done."""
+        if self._over and error is None and self._extras is None and not self._step.stored:
+            return None
+        ending: Ending = self._extras or Ending()
+        if not self._over and error is None and self.method == "run":
+            error = Failed("not resolved: run returned without tick.done or tick.fail")
+        if error is not None and self._over:
+            ending.late = reason_of(error)
+        elif error is not None:
+            ending.failure = reason_of(error)
+        self._over = True
+        ending.pools.clear()
+        if ending.failure is None and self._step.stored and self._memory is not None:
+            try:
+                self._memory.save(self._step.name)
+            except WiringError as unsaved:
+                ending.failure = reason_of(unsaved)
+        return ending
 
-        :param error: the exception that `run` raised
-        :raises Exception: the reason why the tick failed
-        """
-        over, self._over = self._over, True
-        if not over:
-            raise error or Failed("not resolved: run returned without tick.done or tick.fail")
-        if self._failure is not None:
-            raise self._failure
-        return self._state, self._made
+
+class Failed(Exception):
+    """The reason why an actor ended a tick with `fail`, or did not end it."""
 
 
-class Step:
-    """Runs an actor: `state, results = step(state, inputs)`. An exception means that the tick failed, and nothing changed.
+class Sender(Generic[T]):
+    """Sends on one output outside of ticks. Made by `Tick.sender`. Its events have no parents.
 
-    Every result is the number of an output and an encoded value, so nothing can fail after the step has returned.
-
-    :param name: the name of the actor in its network
-    :param kind: the class of the actor, which declares the ports
-    :param routes: the routes of all ports, by the name of the port
-    :param report: receives the failures
+    It has no credit while the network drains in order to stop.
     """
 
-    def __init__(
-        self,
-        name: str,
-        kind: type,
-        run: Callable[[Tick[Any]], None],
-        routes: Mapping[str, Route[Any]],
-        report: Callable[[NetworkEvent, Exception | None], None],
-    ) -> None:
-        self.name = name
-        self.inputs: tuple[In[Any], ...] = tuple(ports_of(kind, In).values())
-        #: the number of each input
-        self.places = {port: place for place, port in enumerate(self.inputs)}
-        self._outputs: dict[str, Out[Any]] = ports_of(kind, Out)
-        self._routes = {port: (at, routes[name]) for at, (name, port) in enumerate(self._outputs.items())}
-        self._collapsed = {at for port, (at, _) in self._routes.items() if port.collapse}
-        self._run = run
-        self._report = report
-        self.__qualname__ = kind.__qualname__
+    def __init__(self, tick: Tick[Any], port: Out[T] | str) -> None:
+        step = tick._step  # pyright: ignore[reportPrivateUsage] # a sender is a part of its tick
+        self._step, self._port, self._output = step, port, step.output(port)
+        self._tick = step.first_tick()
 
-    def __call__(self, state: Any, inputs: tuple[Any, ...]) -> tuple[Any, list[tuple[int, bytes]]]:
-        """Run one tick.
-
-        :param inputs: the number of the input whose event completed the tick, then the events
-        """
-        at, *events = inputs
-        tick: Tick[Any] = Tick(self, state, at, tuple(events))
-        raised: Exception | None = None
-        try:
-            self._run(tick)
-        except Exception as error:  # noqa: BLE001 - the tick decides whether it failed
-            raised = error
-        try:
-            state, made = tick.end(raised)
-        except Exception as error:
-            self._report(self._failure(tick, events, error), None)
-            raise
-        if raised is not None:
-            # The tick had already ended, so its result stands. The engine does not see this exception.
-            self._report(self._failure(tick, events, raised), raised)
-        return state, self._collapse(made) if self._collapsed else made
-
-    def _collapse(self, made: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
-        """Keep only the last value of each output that was declared with `collapse`."""
-        last = {at: place for place, (at, _) in enumerate(made)}
-        return [
-            result
-            for place, result in enumerate(made)
-            if result[0] not in self._collapsed or last[result[0]] == place
-        ]
-
-    def _failure(self, tick: Tick[Any], events: list[Event[Any]], error: Exception) -> NetworkEvent:
-        return NetworkEvent(
-            kind="failed",
-            actor=self.name,
-            tick=tick.id,
-            attempt=1,
-            error=f"{type(error).__name__}: {error}",
-            inputs=tuple(event.id for event in events),
-        )
-
-    def output(self, name: str) -> Out[Any]:
-        """Return the output with a name.
-
-        :raises WiringError: if the actor has no such output
-        """
-        found = self._outputs.get(name)
-        if found is None:
-            raise self.undeclared(name, "output")
-        return found
-
-    def encode(self, port: Out[Any], value: Any) -> tuple[int, bytes]:
-        """Return the number of an output and the encoded value.
+    def send(self, value: T, *, key: str | None = None, timeout: float | None = None) -> None:
+        """Send a value. Without credit, wait for at most `timeout` seconds (None: no limit).
 
         :raises EncodeError: if the value does not fit the type of the output
-        :raises WiringError: if the actor has no such output
+        :raises WouldBlock: if there was no credit in that time, or at once inside an observer; nothing was sent
+        :raises WiringError: if the actor has stopped
         """
-        found = self._routes.get(port)
-        if found is None:
-            raise self.undeclared(port.name, "output")
-        return found[0], found[1].schema.encode(value, found[1].text)
+        self._step.send(self._tick, (*self._step.encode(self._tick, self._port, value), key), timeout)
 
-    def undeclared(self, name: str, kind: str) -> WiringError:
-        """Return the error for a port that the actor does not have.
+    def try_send(self, value: T, *, key: str | None = None) -> None:
+        """Send a value like `send`, but never wait."""
+        self.send(value, key=key, timeout=0)
 
-        :param kind: input or output
-        """
-        ports = self._outputs if kind == "output" else [port.name for port in self.inputs]
-        if name in ports:
-            return WiringError(
-                f"this port {name!r} is not declared by {self.name}", fix=f"use self.{name}", item=name
-            )
-        return unknown(kind, f"{self.name}.{name}", [f"{self.name}.{known}" for known in ports])
+    def credit(self) -> int:
+        """Return how many values can be sent now without waiting."""
+        return self._step.credit(self._tick, self._output, 0) or 0

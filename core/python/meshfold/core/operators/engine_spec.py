@@ -25,6 +25,30 @@ class EngineSpec:
         self.stages: list[dict[str, Any]] = []
         self.routes: list[Route[Any]] = []
         self.functions: list[list[tuple[str, Callable[..., Any]]]] = []
+        self.inputs: list[dict[str, Any]] = []
+        self.sides: list[dict[str, Any]] = []
+
+    def add(self, stage: Stage) -> None:
+        """Append a stage with its inputs and side outputs."""
+        if stage.function is not None:
+            self.function(stage.config["way"], stage.function)
+            return
+        number = len(self.stages)
+        config = {name: setting for name, setting in stage.config.items() if setting is not None}
+        self.stages.append({"kind": stage.kind, "with": config})
+        self.inputs += [
+            {"route": self.place(p.route), "stage": number, "port": p.number, "replay": p.replay}
+            for p in stage.ports
+        ]
+        self.sides += [{"stage": number, "side": s, "route": self.place(r)} for s, r in stage.sides.items()]
+
+    def finish(self, name: str, label: str, sink: Route[Any] | None) -> dict[str, Any]:
+        """Return the description of the operator as plain JSON data. Raises the same error as `spec_text`."""
+        spec: dict[str, Any] = {"name": name, "label": label, "stages": self.stages}
+        spec |= {"inputs": self.inputs, "sides": self.sides}
+        if sink is not None:
+            spec["sink"] = self.place(sink)
+        return dict(json.loads(spec_text(name, spec)))
 
     def place(self, r: Route[Any]) -> int:
         self.routes.append(r)

@@ -6,7 +6,6 @@ ns, as in events. Durations on the clock of this machine are in seconds.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
@@ -17,7 +16,6 @@ from meshfold.core.operators.engine_spec import (
     event_clock,
     literal,
     partition_settings,
-    spec_text,
 )
 from meshfold.core.operators.expressions import Aggregate, Expr
 from meshfold.core.operators.operator import Installed, Operator, install
@@ -775,26 +773,11 @@ class Pipeline(Generic[T]):
         reader: Closing | None = None,
     ) -> Operator:
         plan = EngineSpec()
-        inputs = [{"route": plan.place(self._source), "replay": self._replay}]
-        sides: list[dict[str, Any]] = []
+        plan.inputs.append({"route": plan.place(self._source), "replay": self._replay})
         for stage in self._stages:
-            if stage.function is not None:
-                plan.function(stage.config["way"], stage.function)
-                continue
-            number = len(plan.stages)
-            config = {name: setting for name, setting in stage.config.items() if setting is not None}
-            plan.stages.append({"kind": stage.kind, "with": config})
-            inputs += [
-                {"route": plan.place(p.route), "stage": number, "port": p.number, "replay": p.replay}
-                for p in stage.ports
-            ]
-            sides += [{"stage": number, "side": s, "route": plan.place(r)} for s, r in stage.sides.items()]
-        spec: dict[str, Any] = {"name": name, "label": self._label, "stages": plan.stages}
-        spec |= {"inputs": inputs, "sides": sides}
-        if sink is not None:
-            spec["sink"] = plan.place(sink)
+            plan.add(stage)
+        spec = plan.finish(name, self._label, sink)
         if exclusive:
             spec["exclusive"] = True
-        spec = json.loads(spec_text(name, spec))
         number = install(self._graph, Installed(spec, tuple(plan.routes), plan.functions, observer, reader))
         return Operator(self._graph, number)

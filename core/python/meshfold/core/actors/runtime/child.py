@@ -1,0 +1,96 @@
+"""The program of a worker process. It has no graph: it gets ticks over a pipe, and returns their results.
+
+The parent sends a list of packed ticks, or None to stop. The child answers each tick with `("ended", ...)`, and skips the
+rest of the list after a failure. During a tick it may ask the parent to `send`, or for `credit`, `now` or `stopping`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import pickle
+import signal
+import threading
+from typing import TYPE_CHECKING, Any
+
+from meshfold.core.actors.report import reason_of
+from meshfold.core.actors.runtime.step import Step
+from meshfold.core.actors.state import Memory
+from meshfold.core.actors.tick import Ending
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+    from meshfold._native import TickBase
+    from meshfold.core.actors.tick import Tick
+
+__all__ = ("serve",)
+
+
+class _ChildStep(Step):
+    stored = True
+    pipe: Connection
+
+    def _ask(self, *question: Any) -> Any:
+        self.pipe.send(question)
+        return self.pipe.recv()
+
+    def now(self) -> int:
+        return int(self._ask("now"))
+
+    def is_stopping(self) -> bool:
+        return bool(self._ask("stopping"))
+
+    def credit(self, tick: TickBase, output: int, timeout: float) -> int:
+        return int(self._ask("credit", output))
+
+    def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
+        if not self._ask("send", result, timeout):
+            raise self.no_credit(result[0])
+
+    def answer(self, packed: bytes) -> bool:
+        """Run a tick and send its results. Return whether it succeeded."""
+        tick, error = self.unpack(packed), None
+        try:
+            getattr(self.actor, tick.method)(tick)
+        except Exception as raised:  # noqa: BLE001 - the parent applies the policy
+            error = raised
+        ending = tick.end(error) or Ending()
+        results, memory = self.pack_results(tick) if ending.failure is None else (b"", None)
+        self.memory = memory or self.memory
+        self.pipe.send(
+            ("ended", ending.failure, ending.late, ending.timer, results, memory and memory.save(self.name))
+        )
+        return ending.failure is None
+
+
+def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent: bool) -> None:
+    """Run the ticks of an actor until the parent says stop, or ends."""
+    # A signal to the whole group is for the parent, which may want to drain first.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    threading.Thread(target=_end_with_parent, daemon=True).start()
+    with pipe, contextlib.suppress(EOFError, OSError):
+        try:
+            actor = pickle.loads(pickled)
+            step = _ChildStep(None, name, actor, actor.ports())
+            step.pipe, step.concurrent = pipe, concurrent
+            step.memory = Memory(getattr(actor, "State", type(None))(), {}).loaded(memory, name)
+        except Exception as error:  # noqa: BLE001 - the parent raises it
+            pipe.recv()
+            pipe.send(("ended", reason_of(error), None, None, b"", None))
+            return
+        while (batch := pipe.recv()) is not None:
+            all(step.answer(packed) for packed in batch)
+        try:
+            actor.stop()
+        except Exception as error:  # noqa: BLE001 - the parent reports it
+            pipe.send(("stop", reason_of(error)))
+
+
+def _end_with_parent() -> None:
+    parent = multiprocessing.parent_process()
+    if parent is not None:
+        parent.join()
+        os._exit(1)

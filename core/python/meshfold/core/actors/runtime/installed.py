@@ -1,0 +1,243 @@
+"""Installed actors: the operator of each, its worker, and what is left of it when it stops."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold._native import detach, load_operator, run_timers, save_operator, waiting_in
+from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring
+from meshfold.core.actors.policy import Skip
+from meshfold.core.actors.ports import ByKey
+from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
+from meshfold.core.actors.runtime.worker import Worker
+from meshfold.core.actors.state import Memory
+from meshfold.core.concurrency.closing import Closing
+from meshfold.core.errors import WiringError
+from meshfold.core.operators.engine_spec import EngineSpec
+from meshfold.core.operators.operator import Installed, install
+from meshfold.core.operators.stage import Port, Stage
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.design.member import Member
+    from meshfold.core.kernel.kernel import Kernel
+
+__all__ = ("Host", "InstalledActor", "Saved")
+
+#: The form of the state of all actors that have a `Step`.
+_INBOX: Final = "inbox"
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """What the actors of a network share.
+
+    :param changed: tells the store that there is something to write. None: the network has no store
+    """
+
+    graph: Kernel
+    network: str
+    reports: Reports
+    changed: Callable[[], None] | None
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """An actor between two turns.
+
+    :param form: only an actor with the same form can load `stages`
+    :param waiting: how many events, ticks, results and dead letters wait in it
+    :param queued: whether it needs a worker for them
+    """
+
+    form: str
+    stages: list[bytes]
+    memory: Memory
+    waiting: int
+    queued: bool
+
+
+class InstalledActor(Closing):
+    """An actor as an operator. Make it between two turns, and then start and open its worker, if it has one.
+
+    :param saved: what it continues with
+    :raises WiringError: if it would close a cycle, or cannot take the events that wait; nothing was installed
+    """
+
+    __slots__ = ("_began", "_form", "_host", "member", "name", "number", "step", "wiring", "worker")
+
+    def __init__(self, host: Host, name: str, member: Member, wiring: Wiring, saved: Saved | None) -> None:
+        self._host, self.name, self.member, self.wiring = host, name, member, wiring
+        self.step: LocalStep | None = None
+        self.worker: Worker | None = None
+        #: the state that it began with, and the one that this was made from
+        self._began = (
+            (member.memory,) * 2 if saved is None else (member.memory.taking(saved.memory), saved.memory)
+        )
+        member.actor.wiring = wiring
+        if isinstance(member.actor, NativeActor):
+            native = member.actor.native()
+            self._form = " ".join([member.spec.use, *(stage.kind for stage in native.stages)])
+        else:
+            native, self._form = self._with_step(saved), _INBOX
+        self.number = self._install(native)
+        try:
+            if saved is not None:
+                self._load(saved)
+        except WiringError:
+            self.remove()
+            raise
+
+    def _with_step(self, saved: Saved | None) -> Native:
+        """Make the step and, unless each tick can run in the turn of its events, the worker. Return the stages."""
+        host, member, routes = self._host, self.member, self.wiring.routes
+        self.step = step = LocalStep(host.graph, self.name, member.actor, member.ports, host.reports)
+        step.memory, step.waits, step.concurrent = (
+            self._began[0],
+            member.run != "inline",
+            member.concurrency > 1,
+        )
+        if host.changed is not None:
+            step.stored, step.changed = True, host.changed
+        plain = member.policies == [Skip()] and not any(map(member.actor.defines, HOOKS[1:]))
+        if step.waits or step.stored or not plain or (saved is not None and saved.queued):
+            step.queued, self.worker = True, _worker_class(member.run)(step, member)
+        tick = _waiting_rule(member)
+        inputs = [tick["wait"], tick.get("by")] if len(member.inputs) > 1 else []
+        inputs += [(own, routes[own].schema.id) for own in member.inputs]
+        config = {
+            "tick": tick if member.inputs else None,
+            "inputs": hashlib.sha256(repr(inputs).encode()).hexdigest()[:16],
+            "outputs": [f"{own} {routes[own].schema.id.hex()}" for own in member.outputs],
+            "taints": [*member.actor.taints] or None,
+            "direct": not step.queued or None,
+            "stored": step.stored or None,
+            "parallel": step.concurrent or None,
+        }
+        ports = tuple(Port(number, routes[own]) for number, own in enumerate(member.inputs))
+        sides = {str(number): routes[own] for number, own in enumerate(member.outputs)}
+        function: Any = step
+        return Native(
+            [Stage("inbox", config, ports, sides), Stage("foreign", {"way": "tick"}, function=function)]
+        )
+
+    def _install(self, native: Native) -> int:
+        plan, routes = EngineSpec(), self.wiring.routes
+        if native.source is not None:
+            plan.inputs.append({"route": plan.place(routes[native.source])})
+        for stage in native.stages:
+            plan.add(stage)
+        spec = plan.finish(
+            f"{self._host.network}/{self.name}", "actor", routes[native.sink] if native.sink else None
+        )
+        hooks: list[tuple[str, Callable[..., Any]]] = [("failed", self._failed)]
+        hooks += [] if self.step is None else [("state", Checkpointed(self.step))]
+        hooks += [] if self.worker is None else [("wake", self.worker.wake)]
+        number = install(
+            self._host.graph, Installed(spec, tuple(plan.routes), [*plan.functions, hooks], None, self)
+        )
+        if self.step is not None:
+            self.step.number = number
+        return number
+
+    def _load(self, saved: Saved) -> None:
+        why = "it is an actor of another kind"
+        try:
+            if saved.form == self._form:
+                return load_operator(self._host.graph, self.number, saved.stages)
+            if not saved.waiting:
+                return None
+        except WiringError as error:
+            why = error.what
+        raise WiringError(
+            f"{self.name} cannot continue with what waits for it: {why}",
+            fix="drain the network first, or remove the actor and add the new one",
+            item=self.name,
+        )
+
+    def _failed(self, why: str, event: str | None) -> None:
+        """Report a failure of a stage in the engine."""
+        inputs = () if event is None else (event,)
+        self._host.reports.add(
+            NetworkEvent(
+                kind="failed", actor=self.name, tick=event or "", attempt=1, error=why, inputs=inputs
+            )
+        )
+
+    def save(self) -> Saved:
+        """Return the state and the events that wait. Call it between two turns."""
+        graph = self._host.graph
+        stages = save_operator(graph, self.number)
+        if self.step is None:
+            return Saved(self._form, stages, self.member.memory, waiting_in(graph, self.number), False)
+        gauges, memory = self.step.gauges(), self.step.memory
+        aside = gauges["unsent"] + gauges["dead"]
+        # An edit that is undone must not lose the fields that only the earlier state has.
+        memory = self._began[1] if memory is self._began[0] else memory
+        return Saved(self._form, stages, memory, gauges["depth"] + aside, gauges["ticks"] + aside > 0)
+
+    def stays(self, member: Member, wiring: Wiring) -> bool:
+        """Return whether it can run on as it is after an edit."""
+        halted = self.step is not None and self.step.stopping
+        if member is not self.member or halted or wiring.routes != self.wiring.routes:
+            return False
+        member.actor.wiring = wiring
+        return wiring.connected == self.wiring.connected or not isinstance(member.actor, NativeActor)
+
+    def open(self) -> None:
+        """Let the worker and the timers run."""
+        if self.worker is not None:
+            self.worker.open()
+        elif isinstance(self.member.actor, NativeActor):
+            run_timers(self._host.graph, self.number, True)
+
+    def rest(self) -> None:
+        """Let the actor work off its events, but emit nothing more by itself."""
+        if self.step is not None and self.worker is not None:
+            self.step.control("drain")
+        elif isinstance(self.member.actor, NativeActor):
+            run_timers(self._host.graph, self.number, False)
+
+    @property
+    def stopped(self) -> bool:
+        """Whether a failure has stopped the actor."""
+        return self.step is not None and self.worker is not None and bool(self.step.gauges().get("stopped"))
+
+    def remove(self) -> None:
+        """Remove the operator."""
+        detach(self._host.graph, self.number)
+
+    def close(self) -> None:
+        """End the worker now, because the graph is closed."""
+        if self.worker is not None:
+            self.worker.halt()
+            self.worker.join(time.monotonic())
+
+
+def _waiting_rule(member: Member) -> dict[str, Any]:
+    """Return the settings of the operator `tick`."""
+    wait, capacity = member.actor.wait, [port.capacity for port in member.inputs.values()]
+    if isinstance(wait, ByKey):
+        return {"wait": "by_key", "capacity": capacity, "by": [wait.key.form] * len(capacity)}
+    return {"wait": wait if len(capacity) > 1 else "any", "capacity": capacity}
+
+
+def _worker_class(run: str) -> type[Worker]:
+    # A network pays only for the modules that it uses.
+    if run == "thread":
+        from meshfold.core.actors.runtime.threads import ThreadWorker
+
+        return ThreadWorker
+    if run == "loop":
+        from meshfold.core.actors.runtime.loops import LoopWorker
+
+        return LoopWorker
+    if run == "process":
+        from meshfold.core.actors.runtime.processes import ProcessWorker
+
+        return ProcessWorker
+    return Worker

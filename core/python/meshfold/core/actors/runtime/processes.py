@@ -1,0 +1,222 @@
+"""Runs an actor in processes. State, inputs and lineage stay here, so a process can be killed at any moment."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import copy
+import dataclasses
+import math
+import multiprocessing
+import pickle
+import time
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold.core.actors.report import reason_of
+from meshfold.core.actors.runtime.child import serve
+from meshfold.core.actors.runtime.threads import GRACE_S, Seat, ThreadWorker
+from meshfold.core.actors.tick import Ending
+from meshfold.core.errors import WiringError, WouldBlock
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.actor import Actor
+    from meshfold.core.actors.design.member import Member
+    from meshfold.core.actors.runtime.step import LocalStep
+    from meshfold.core.actors.tick import Tick
+
+__all__ = ("ProcessWorker",)
+
+#: A process gets as many ticks at once as it ran in this many seconds, but at most `_BATCH_MAX`.
+_BATCH_S: Final = 0.002
+_BATCH_MAX: Final = 64
+#: How long a process may take to start, in seconds.
+_START_S: Final = 120.0
+
+
+class _Child:
+    """One worker process and its pipe."""
+
+    def __init__(self, step: LocalStep, pickled: bytes) -> None:
+        # A fork would copy locks that other threads hold.
+        context = multiprocessing.get_context("spawn")
+        self._step = step
+        #: the state that the process has
+        self.memory = step.memory
+        self._pipe, theirs = context.Pipe()
+        with theirs:
+            given = (theirs, step.name, pickled, self.memory.save(step.name), step.concurrent)
+            self._process = context.Process(target=serve, args=given, name=f"meshfold actor {step.name}")
+            self._process.start()
+        atexit.register(self.kill)
+
+    def give(self, ticks: list[Tick[Any]]) -> None:
+        """Send ticks. If the process has ended, `wait` says so."""
+        with contextlib.suppress(OSError):
+            self._pipe.send([self._step.pack(tick) for tick in ticks])
+
+    def wait(self, tick: Tick[Any], seconds: float | None) -> Ending:
+        """Answer the questions of the process until a tick has ended, and give the tick its results.
+
+        :raises TimeoutError: after `seconds`
+        :raises ChildProcessError: if the process has ended
+        """
+        end = math.inf if seconds is None else time.monotonic() + seconds
+        try:
+            while seconds is None or ((left := end - time.monotonic()) > 0 and self._pipe.poll(left)):
+                kind, *rest = self._pipe.recv()
+                if kind == "ended":
+                    return self._take(tick, Ending(*rest[:3]), *rest[3:])
+                self._pipe.send(self._answer(tick, kind, rest, end))
+        except (EOFError, OSError):
+            self._process.join(GRACE_S)
+            raise ChildProcessError(f"its process ended with the status {self._process.exitcode}") from None
+        raise TimeoutError(f"the tick exceeded its deadline of {seconds} s")
+
+    def _take(self, tick: Tick[Any], ending: Ending, results: bytes, saved: bytes | None) -> Ending:
+        if ending.failure is None:
+            memory = (
+                None if saved is None or self._step.concurrent else self.memory.loaded(saved, self._step.name)
+            )
+            self.memory = memory or self.memory
+            self._step.unpack_results(tick, results, memory)
+        return ending
+
+    def _answer(self, tick: Tick[Any], kind: str, rest: list[Any], end: float) -> object:
+        if kind == "credit":
+            return self._step.credit(tick, rest[0], 0) or 0
+        if kind != "send":
+            return self._step.now() if kind == "now" else self._step.stopping
+        try:
+            self._step.send(
+                tick, rest[0], min(math.inf if rest[1] is None else rest[1], end - time.monotonic())
+            )
+        except WouldBlock:
+            return False
+        return True
+
+    def is_usable(self) -> bool:
+        """Whether the process runs, and has the state of the actor. A checkpoint may have replaced that."""
+        return self._process.is_alive() and self.memory is self._step.memory
+
+    def kill(self) -> None:
+        """End the process now."""
+        self._process.kill()
+
+    def close(self) -> None:
+        """Let the actor stop, and end the process."""
+        with self._pipe, contextlib.suppress(EOFError, OSError, pickle.UnpicklingError):
+            self._pipe.send(None)
+            if self._pipe.poll(GRACE_S) and (last := self._pipe.recv())[0] == "stop":
+                self._step.report_failure(None, last[1])
+        self._process.join(1.0)
+        self.kill()
+        self._process.join()
+        atexit.unregister(self.kill)
+
+
+class ProcessWorker(ThreadWorker):
+    """Runs ticks in `workers` processes. Each has its own instance of the actor, and a thread here that talks to it."""
+
+    def __init__(self, step: LocalStep, member: Member) -> None:
+        super().__init__(step, member)
+        self._pickled = _pickled(step.actor, step.name)
+        self._children: dict[Seat, _Child] = {}
+
+    def start(self) -> None:
+        began: list[Future[None]] = [Future() for _ in range(self._member.spec.workers)]
+        for one in began:
+            self._seat(self._begin, one)
+        for one in began:
+            one.result()
+
+    def join(self, end: float) -> None:
+        for seat in self._seats:
+            seat.thread.join(max(end - time.monotonic(), 0))
+        self._joined.set()
+        for seat, child in self._children.copy().items():
+            if seat.running:
+                child.kill()
+        for seat in self._seats:
+            seat.thread.join(2 * GRACE_S)
+
+    def _begin(self, seat: Seat, began: Future[None]) -> None:
+        try:
+            self._child(seat)
+        except Exception as error:  # noqa: BLE001 - `start` raises it
+            began.set_exception(error)
+        else:
+            began.set_result(None)
+            self._serve(seat)
+        finally:
+            self._dismiss(seat)
+
+    def _child(self, seat: Seat) -> _Child:
+        """Return the process of a thread. If it has none, start one."""
+        if seat in self._children and not self._children[seat].is_usable():
+            self._dismiss(seat)
+        if seat not in self._children:
+            child = self._children[seat] = _Child(self._step, self._pickled)
+            tick = self._step.first_tick()
+            child.give([tick])
+            try:
+                ending = child.wait(tick, _START_S)
+            except OSError as error:
+                ending = Ending(f"{error} (does the main module check `__name__ == '__main__'`?)")
+            self._began(tick, ending)
+        return self._children[seat]
+
+    def _dismiss(self, seat: Seat) -> None:
+        if (child := self._children.pop(seat, None)) is not None:
+            child.close()
+
+    def _serve(self, seat: Seat) -> None:
+        size = 1
+        while not self._step.stopping:
+            began = time.monotonic()
+            while self._opened and len(seat.running) < size and (tick := self._step.lease()):
+                seat.running[tick] = began
+            if count := len(seat.running):
+                self._run(seat)
+                size = min(int(count * _BATCH_S / (time.monotonic() - began + 1e-9)) + 1, _BATCH_MAX)
+            else:
+                seat.bell.get()
+
+    def _run(self, seat: Seat) -> None:
+        """Run the ticks of a thread, up to the first that fails. The others go back to the inbox."""
+        failure, lost = None, False
+        try:
+            child = self._child(seat)
+            child.give([*seat.running])
+            for tick in [*seat.running]:
+                ending = child.wait(tick, self._member.spec.deadline)
+                if (failure := ending.failure) is not None:
+                    break
+                self._supervisor.settle(tick, ending)
+                del seat.running[tick]
+        except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
+            failure, lost = reason_of(error), True
+            if seat in self._children:
+                self._children[seat].kill()
+        rest, seat.running = [*seat.running], {}
+        if lost and self._joined.is_set():
+            self._report_abandoned(rest[0])
+        elif failure is not None:
+            lost |= self._supervisor.fail(rest.pop(0), failure)
+        for tick in rest:
+            self._step.reject(tick, "return")
+        if lost:
+            self._dismiss(seat)
+
+
+def _pickled(actor: Actor, name: str) -> bytes:
+    bare = copy.copy(actor)
+    bare.wiring = dataclasses.replace(actor.wiring, shared={})
+    try:
+        return pickle.dumps(bare)
+    except Exception as error:
+        raise WiringError(
+            f"{name} cannot be sent to a process: {error}",
+            fix="define it at the top level of a module, and open files and connections in start",
+            item=name,
+        ) from error

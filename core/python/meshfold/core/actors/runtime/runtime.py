@@ -1,0 +1,371 @@
+"""Brings a graph to the state that a topology describes. Starting, editing and stopping are all the same change.
+
+1. The workers of actors that leave end their ticks.
+2. Between two turns, these actors are saved, and operators and connections are exchanged. No event is on its way then.
+3. New actors start. If one cannot, the change is made again in reverse.
+4. Workers and timers run, and waiting events are delivered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import threading
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from meshfold._native import between_turns, drain_operator, in_turn, is_closed, wait_idle
+from meshfold.core.actors.actor import NativeActor, Wiring
+from meshfold.core.actors.design.topology import Topology
+from meshfold.core.actors.names import actor_of
+from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.actors.runtime.backlog import Backlog
+from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
+from meshfold.core.actors.runtime.spool import Spool
+from meshfold.core.actors.runtime.store import Store
+from meshfold.core.actors.runtime.worker import WorkerThread
+from meshfold.core.errors import WiringError
+from meshfold.core.model.policy import FlowPolicy
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.design.member import Member
+    from meshfold.core.actors.spec import ConnectionSpec, Placement
+    from meshfold.core.concurrency.closing import Closing
+    from meshfold.core.graph import Graph
+    from meshfold.core.kernel.edge import Edge
+    from meshfold.core.model.route import Route
+    from meshfold.core.stores.keyspace import Keyspace
+
+__all__ = ("TIMEOUT_S", "Runtime")
+
+#: How long a network waits for its actors when it drains, stops or is edited, in seconds.
+TIMEOUT_S: Final = 30.0
+#: How often a network that drains checks for actors that have stopped, in seconds.
+_LOOK_S: Final = 0.1
+
+#: A connection with its routes, and the nodes of its actors.
+_Wire: TypeAlias = "tuple[ConnectionSpec, Route[Any], Route[Any], str | None, str | None]"
+
+
+class Runtime:
+    """The running side of a network. The caller lets one thread at a time change it."""
+
+    def __init__(
+        self, graph: Graph, name: str, keyspace: Keyspace | None, placement: Placement | None
+    ) -> None:
+        bell = threading.Event()
+        self._graph, self._placement = graph, placement
+        self.reports = Reports(graph, name)
+        self._host = Host(graph, name, self.reports, None if keyspace is None else bell.set)
+        self.backlog = Backlog(self._host)
+        self.actors: dict[str, InstalledActor] = {}
+        self._edges: dict[_Wire, Edge] = {}
+        self._links: dict[_Wire, Closing] = {}
+        self.store = (
+            None
+            if keyspace is None
+            else Store(keyspace, self._host, self.backlog, self.actors, self._edges, bell)
+        )
+        #: the keys of the members that have run, so that their initial events are over
+        self.begun: set[object] = set()
+        self._topology = Topology(name)
+        #: the actors that are not installed, by the key of their member, with their last name
+        self._saved: dict[object, tuple[str, Saved]] = {}
+        self._shared: dict[str, Any] = {}
+        self._recovered = False
+
+    @property
+    def running(self) -> bool:
+        """Whether the network was started and not stopped."""
+        return self.backlog.running
+
+    def require_outside(self) -> None:
+        """Raise `WiringError` if this thread cannot wait for the network, because it is a part of it."""
+        thread, name = threading.current_thread(), self._host.network
+        if in_turn(self._graph) or (isinstance(thread, WorkerThread) and thread.owner is self.reports):
+            raise WiringError(
+                f"{name} cannot be changed or waited for by an observer or one of its actors",
+                fix="do it in another thread",
+                item=name,
+            )
+
+    # Changing
+
+    def run(self, topology: Topology) -> None:
+        """Start or change the network. If this raises, it runs as before."""
+        members = self._here(topology)
+        self._check(topology, members)
+        initial = [
+            (port, topology.route(port).encode_value(value))
+            for port, value in topology.initial
+            if actor_of(port) in members and members[actor_of(port)].key not in self.begun
+        ]
+        store = None if self._recovered else self.store
+        waiting, crashed = ([], False) if store is None else (store.waiting(members), store.crashed())
+        for name, member in members.items():
+            if store is not None and (saved := store.actor(name, member)) is not None:
+                self._saved[member.key] = (name, saved)
+        with contextlib.ExitStack() as held:
+            try:
+                new = self._change(topology, held, TIMEOUT_S)
+            except BaseException:
+                restored = self._change(self._topology, held, TIMEOUT_S)
+                if self.running:
+                    self._open(self._topology, restored)
+                raise
+            for entry in waiting:
+                self.backlog.add(*entry)
+            self._add_initial(initial, members, store)
+            for actor in new if crashed else ():
+                if actor.step is not None:
+                    actor.step.control("repeated")
+            self._forget_removed()
+            self._recovered = True
+            if not self.running:
+                self.backlog.running = True
+                self.reports.add(NetworkEvent(kind="started"))
+                if self.store is not None:
+                    self.store.start()
+            self._open(topology, new)
+
+    def stop(self, timeout: float) -> None:
+        """Stop the network, and keep its states and events.
+
+        :raises StoreUnavailable: if they cannot be written; the network has stopped
+        """
+        self.backlog.running = False
+        if self.store is not None:
+            self.store.stop()
+        self._topology = Topology(self._host.network)
+        if is_closed(self._graph):
+            self.actors.clear()
+            return self._unlink(())
+        with contextlib.ExitStack() as held:
+            self._change(self._topology, held, timeout, last=True)
+            waiting = len(self.backlog) + sum(saved.waiting for _, saved in self._saved.values())
+            self.reports.add(NetworkEvent(kind="stopped", error=f"{waiting} events wait" if waiting else ""))
+            if self.store is not None:
+                self.store.write()
+
+    def _here(self, topology: Topology) -> dict[str, Member]:
+        place = self._placement
+        return {
+            name: member
+            for name, member in topology.members.items()
+            if place is None or place.runs_here(member.spec.on)
+        }
+
+    def _check(self, topology: Topology, members: dict[str, Member]) -> None:
+        topology.schemas()
+        network = self._host.network
+        for link in topology.connections.values():
+            if link.durable and self.store is None and actor_of(link.sink) in members:
+                raise WiringError(
+                    f"the connection to {link.sink} is durable",
+                    fix=f"give {network} a store=",
+                    item=link.sink,
+                )
+        new = {f"{network}/{name}" for name in members.keys() - self.actors.keys()}
+        for info in self._graph.operators() if new else ():
+            if info.name in new:
+                raise WiringError(
+                    f"another network runs {info.name}", fix="give each network its own name", item=network
+                )
+
+    def _change(
+        self, topology: Topology, held: contextlib.ExitStack, timeout: float, *, last: bool = False
+    ) -> list[InstalledActor]:
+        """Do the first three steps, and return the new actors.
+
+        :param held: takes the lock of the store
+        """
+        members, wired = self._here(topology), topology.wired()
+        coming: dict[str, tuple[Member, Wiring]] = {}
+        for name, member in members.items():
+            routes = {own: topology.route(f"{name}.{own}") for own in member.ports}
+            wiring = Wiring(
+                routes, frozenset(own for own in routes if f"{name}.{own}" in wired), self._shared
+            )
+            if name not in self.actors or not self.actors[name].stays(member, wiring):
+                coming[name] = (member, wiring)
+        leaving = [actor for name, actor in self.actors.items() if name in coming or name not in members]
+        wires, crossing = _wires(topology, members)
+        for wire in crossing:
+            if self._placement is not None and wire not in self._links:
+                self._links[wire] = self._placement.link(*wire)
+        _halt(leaving, timeout)
+        if self.store is not None:
+            held.enter_context(self.store.lock)
+        self.backlog.shut()
+        between_turns(self._graph, lambda: self._exchange(leaving, coming, wires, last))
+        new = [self.actors[name] for name in coming]
+        for actor in new:
+            if actor.worker is not None:
+                actor.worker.start()
+        self._unlink(crossing)
+        return new
+
+    def _exchange(
+        self,
+        leaving: list[InstalledActor],
+        coming: dict[str, tuple[Member, Wiring]],
+        wires: dict[_Wire, None],
+        last: bool,
+    ) -> None:
+        """Exchange operators and connections, all or none."""
+        gone = {wire: edge for wire, edge in self._edges.items() if wire not in wires}
+        for wire, edge in gone.items():
+            if isinstance(edge, Spool) and edge.waiting and self.running:
+                raise WiringError(
+                    f"{edge.waiting} events wait on disk for {wire[0].sink}",
+                    fix="drain the network first",
+                    item=wire[0].sink,
+                )
+        if last and self.store is not None:
+            self.store.collect(last=True)
+        saved = self._saved | {actor.member.key: (actor.name, actor.save()) for actor in leaving}
+        new: dict[str, InstalledActor] = {}
+        with contextlib.ExitStack() as undo:
+            for wire, edge in gone.items():
+                # Only connections without a queue can be part of a cycle in the engine.
+                if not wire[0].queued:
+                    edge.close()
+                    undo.callback(self._connect, wire)
+            for name, (member, wiring) in coming.items():
+                new[name] = InstalledActor(
+                    self._host, name, member, wiring, saved.pop(member.key, ("", None))[1]
+                )
+                undo.callback(new[name].remove)
+            for wire in wires:
+                if wire not in self._edges:
+                    self._connect(wire)
+                    undo.callback(self._disconnect, wire)
+            undo.pop_all()
+        for wire in gone:
+            self._disconnect(wire)
+        for actor in leaving:
+            self.actors.pop(actor.name).remove()
+        self.actors.update(new)
+        self._saved = saved
+
+    def _connect(self, wire: _Wire) -> None:
+        link, source, sink, *_ = wire
+        if link.durable and self.store is not None:
+            self._edges[wire] = self.store.spool(source, sink)
+            return
+        given = link.flow or FlowPolicy()
+        flow = dataclasses.replace(
+            given,
+            backpressure=given.backpressure or "propagate",
+            async_boundary="queued" if link.queued else "inline",
+        )
+        self._edges[wire] = self._graph.connect(source, sink, flow=flow)
+
+    def _disconnect(self, wire: _Wire) -> None:
+        edge = self._edges.pop(wire)
+        if isinstance(edge, Spool) and self.store is not None:
+            self.store.take(edge)
+        edge.close()
+
+    def _unlink(self, kept: Iterable[_Wire]) -> None:
+        for wire in self._links.keys() - kept:
+            self._links.pop(wire).close()
+
+    def _add_initial(
+        self, initial: list[tuple[str, bytes]], members: dict[str, Member], store: Store | None
+    ) -> None:
+        by_port: dict[str, list[bytes]] = {}
+        for port, data in initial:
+            by_port.setdefault(port, []).append(data)
+        new = {port for port, values in by_port.items() if store is None or store.is_new(port, values)}
+        for port, data in initial:
+            if port in new:
+                name, _, own = port.rpartition(".")
+                self.backlog.add((members[name].key, own), data)
+
+    def _forget_removed(self) -> None:
+        for name, saved in self._saved.values():
+            if saved.waiting:
+                what = f"{saved.waiting} events waited in an actor that was removed"
+                self.reports.add(NetworkEvent(kind="dropped", actor=name, error=what))
+        self._saved = {}
+
+    def _open(self, topology: Topology, new: list[InstalledActor]) -> None:
+        self._topology = topology
+        self.backlog.open(
+            {
+                (actor.member.key, own): (name, actor.wiring.routes[own])
+                for name, actor in self.actors.items()
+                for own in actor.member.inputs
+            }
+        )
+        self.begun = {member.key for member in topology.members.values()}
+        for actor in new:
+            actor.open()
+        self.backlog.nudge()
+
+    # Draining
+
+    def drain(self, timeout: float, *, closing: bool) -> bool:
+        """Wait until no actor has work, and tell each to emit what it has collected. Return whether that succeeded.
+
+        :param closing: sources emit nothing more, and values that are published from now on wait for the next start
+        """
+        end = time.monotonic() + timeout
+        if closing:
+            self.backlog.seal()
+            for actor in self.actors.values():
+                actor.rest()
+        idle = self._wait(end)
+        for actor in filter(None, map(self.actors.get, self._topology.in_order())):
+            collects = isinstance(actor.member.actor, NativeActor) or actor.member.actor.defines("on_drain")
+            if idle and collects and not actor.stopped and drain_operator(self._graph, actor.number):
+                idle = self._wait(end)
+        return idle and not any(actor.stopped for actor in self.actors.values())
+
+    def _wait(self, end: float) -> bool:
+        """Wait until nothing moves without new events. Actors that a failure has stopped are left out."""
+        deliver = self.backlog.deliver if self.store is None else self.store.commit
+        while True:
+            numbers = [actor.number for actor in self.actors.values() if not actor.stopped]
+            left, delivered = end - time.monotonic(), self._delivered()
+            idle = wait_idle(self._graph, numbers, min(left, _LOOK_S))
+            if (
+                idle
+                and not deliver()
+                and wait_idle(self._graph, numbers, 0)
+                and delivered == self._delivered()
+            ):
+                return True
+            if left <= 0:
+                return False
+
+    def _delivered(self) -> tuple[int, int]:
+        """Return figures that change when an event leaves the backlog or a durable connection."""
+        return self.backlog.delivered, sum(
+            edge.delivered for edge in self._edges.values() if isinstance(edge, Spool)
+        )
+
+
+def _wires(topology: Topology, here: dict[str, Member]) -> tuple[dict[_Wire, None], list[_Wire]]:
+    """Return the connections that end here, and those with exactly one end here."""
+    wires: dict[_Wire, None] = {}
+    crossing: list[_Wire] = []
+    for link in topology.connections.values():
+        start, end = actor_of(link.source), actor_of(link.sink)
+        nodes = topology.members[start].spec.on, topology.members[end].spec.on
+        wire = (link, topology.route(link.source), topology.route(link.sink), *nodes)
+        if end in here:
+            wires[wire] = None
+        if (start in here) != (end in here):
+            crossing.append(wire)
+    return wires, crossing
+
+
+def _halt(actors: list[InstalledActor], timeout: float) -> None:
+    end, workers = time.monotonic() + timeout, [actor.worker for actor in actors if actor.worker is not None]
+    for worker in workers:
+        worker.halt()
+    for worker in workers:
+        worker.join(end)

@@ -1,0 +1,226 @@
+"""Steps: what the ticks of one installed actor share. The base class does the work for each event."""
+
+from __future__ import annotations
+
+import math
+import time
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, Self
+
+from meshfold._native import StepBase, in_turn, wall_ns
+from meshfold.core.actors.names import unknown
+from meshfold.core.actors.ports import In, Out
+from meshfold.core.actors.report import NetworkEvent
+from meshfold.core.actors.tick import Tick
+from meshfold.core.errors import QueueFull, WiringError, WouldBlock
+from meshfold.core.operators.stage import Fold
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from meshfold.core.actors.actor import Actor
+    from meshfold.core.actors.report import Reports
+    from meshfold.core.kernel.kernel import Kernel
+
+__all__ = ("Checkpointed", "LocalStep", "Step")
+
+
+class Step(StepBase, ABC):
+    """The ports and the committed state of an actor, here or in a worker process.
+
+    :param ports: its ports by name, in the order of the operator
+    """
+
+    #: whether `send` may wait
+    waits = True
+    #: whether the state is saved as bytes, so that each tick must leave one that can be
+    stored = False
+    #: whether several ticks may run at once
+    concurrent = False
+    #: whether results can wait in the engine, so that a `Sender` is possible
+    queued = False
+
+    def __new__(
+        cls, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]], *_: Any
+    ) -> Self:
+        routes = actor.wiring.routes
+        inputs = [(port, own, routes[own], False) for own, port in ports.items() if isinstance(port, In)]
+        outputs = [
+            (port, own, routes[own], port.collapse) for own, port in ports.items() if isinstance(port, Out)
+        ]
+        return super().__new__(cls, graph, Tick, inputs, outputs)
+
+    def __init__(
+        self, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]]
+    ) -> None:
+        self.name, self.actor, self._ports = name, actor, ports
+        self.run = actor.run
+        self.__qualname__ = type(actor).__qualname__
+
+    @abstractmethod
+    def now(self) -> int:
+        """Return the wall-clock time of the graph, in ns."""
+
+    @abstractmethod
+    def is_stopping(self) -> bool:
+        """Return whether the actor was told to stop."""
+
+    @abstractmethod
+    def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
+        """Send (output, encoded value, key) now. Raises the errors of `Tick.send`."""
+
+    def output(self, port: Out[Any] | str) -> int:
+        """Return the number of an output.
+
+        :raises WiringError: if the actor has no such output
+        """
+        for number, own in enumerate(self._names(Out)):
+            if port in (own, self._ports[own]):
+                return number
+        raise self.no_output(port)
+
+    def require_timer(self) -> None:
+        """Raise `WiringError` if the actor has no method for its timer."""
+        if not self.actor.defines("on_timer"):
+            raise WiringError(f"{self.name} has no method on_timer", fix="define it", item=self.name)
+
+    def require_queue(self) -> None:
+        """Raise `WiringError` if the actor cannot send outside of ticks."""
+        if not self.queued:
+            raise WiringError(
+                f"{self.name} cannot send outside of ticks",
+                fix="ask for the sender in start, and not in a process",
+                item=self.name,
+            )
+
+    # The errors that ticks raise
+
+    def ended(self, tick: Tick[Any]) -> WiringError:
+        """Return the error for a tick that is used after its end."""
+        return WiringError(
+            f"this tick of {self.name} has already ended",
+            fix="call done or fail once, after everything else",
+            item=self.name,
+        )
+
+    def no_input(self, port: object) -> WiringError:
+        """Return the error for an input that has no event in a tick."""
+        for own in self._names(In):
+            if port in (own, self._ports[own]):
+                return WiringError(
+                    f"{self.name}.{own} has no event in this tick",
+                    fix="read the input that tick.port names, or wait for all inputs with wait = 'zip'",
+                    item=f"{self.name}.{own}",
+                )
+        return self._undeclared(port, "input", self._names(In))
+
+    def no_output(self, port: object) -> WiringError:
+        """Return the error for an output that the actor does not have."""
+        return self._undeclared(port, "output", self._names(Out))
+
+    def no_credit(self, output: int) -> WouldBlock:
+        """Return the error for an output whose readers are full."""
+        own = self._names(Out)[output]
+        return WouldBlock(
+            f"{self.name}.{own} has no credit",
+            fix="wait for it with send",
+            route=self.actor.wiring.routes[own].text,
+        )
+
+    def too_many(self, count: int) -> QueueFull:
+        """Return the error for a tick that emits without end."""
+        return QueueFull(
+            f"a tick of {self.name} has emitted {count} values",
+            fix="use send in a thread",
+            route=self.name,
+            capacity=count,
+        )
+
+    def _undeclared(self, port: object, kind: str, known: list[str]) -> WiringError:
+        name = str(getattr(port, "name", port))
+        if name in known:
+            return WiringError(
+                f"this port {name!r} is not declared by {self.name}", fix=f"use self.{name}", item=name
+            )
+        return unknown(kind, f"{self.name}.{name}", [f"{self.name}.{own}" for own in known])
+
+    def _names(self, kind: type) -> list[str]:
+        return [own for own, port in self._ports.items() if isinstance(port, kind)]
+
+
+class LocalStep(Step):
+    """A step in the process of its graph."""
+
+    stopping = False
+
+    def __init__(
+        self,
+        graph: Kernel,
+        name: str,
+        actor: Actor,
+        ports: Mapping[str, In[Any] | Out[Any]],
+        reports: Reports,
+    ) -> None:
+        super().__init__(graph, name, actor, ports)
+        self.graph, self.reports = graph, reports
+        #: called when there is something new to store
+        self.changed: Callable[[], object] = _nothing
+
+    def now(self) -> int:
+        return wall_ns(self.graph)
+
+    def is_stopping(self) -> bool:
+        return self.stopping
+
+    def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while not (sent := self.offer(tick, result)):
+            if sent is None:
+                raise WiringError(
+                    f"{self.name} has stopped, or its tick was given up", fix="stop sending", item=self.name
+                )
+            self.reports.full(self.name, self._names(Out)[result[0]])
+            left = end - time.monotonic()
+            if left <= 0 or in_turn(self.graph):
+                raise self.no_credit(result[0])
+            self.credit(tick, result[0], min(left, 1.0))
+        self.changed()
+
+    def conclude(self, tick: Tick[Any], error: Exception | None) -> bool:
+        """End a tick that ran in the turn of its events, and return whether its results count. Called by the engine."""
+        ending = tick.end(error)
+        if ending is not None and (reason := ending.failure or ending.late):
+            self.report_failure(tick, reason)
+        return ending is None or ending.failure is None
+
+    def report_failure(self, tick: Tick[Any] | None, reason: str) -> NetworkEvent:
+        """Count and report a failure, and return the report."""
+        event = NetworkEvent(
+            kind="failed",
+            actor=self.name,
+            tick="" if tick is None else tick.id,
+            attempt=0 if tick is None else tick.attempt,
+            error=reason,
+            inputs=() if tick is None else tuple(tick.event(port).id for port in tick.ports),
+        )
+        self.count_failure(reason)
+        self.reports.add(event)
+        return event
+
+
+def _nothing() -> None:
+    pass
+
+
+class Checkpointed(Fold):
+    """Makes the state of an actor part of the checkpoints of its graph."""
+
+    def __init__(self, step: Step) -> None:
+        self._of = step
+
+    def save(self) -> bytes:
+        saved: bytes = self._of.memory.save(self._of.name)
+        return saved
+
+    def load(self, data: bytes) -> None:
+        self._of.memory = self._of.memory.loaded(data, self._of.name)

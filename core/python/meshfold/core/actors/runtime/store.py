@@ -1,0 +1,227 @@
+"""Keeps a network on disk: snapshots of all its actors as of one moment, each written in one transaction.
+
+A tick runs only when its inputs are in a snapshot, and its results are sent only when they are in one, together with its
+state. Ticks continue while a snapshot is written, so one write serves many. Only actors that have changed are written.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from meshfold._native import between_turns, is_closed
+from meshfold.core.actors.report import NetworkEvent, reason_of
+from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
+from meshfold.core.actors.runtime.spool import Rows, Spool
+from meshfold.core.errors import MeshfoldError, StoreDamaged, WiringError
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.design.member import Member
+    from meshfold.core.actors.runtime.backlog import Backlog, Slot
+    from meshfold.core.actors.runtime.step import LocalStep
+    from meshfold.core.model.route import Route
+    from meshfold.core.stores.keyspace import Keyspace
+
+__all__ = ("Store",)
+
+_VERSION: Final = 1
+#: How often to look for changes that nobody announces, such as those of native actors, in seconds.
+_LOOK_S: Final = 0.5
+#: The same while events wait for room.
+_WAITING_S: Final = 0.02
+
+
+class Store:
+    """The part of a keyspace that belongs to one network, and the thread that writes it.
+
+    :param actors: the actors that are installed, and `edges` the connections. They change only under `lock`
+    :param bell: set when there is something to write
+    """
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        host: Host,
+        backlog: Backlog,
+        actors: Mapping[str, InstalledActor],
+        edges: Mapping[Any, object],
+        bell: threading.Event,
+    ) -> None:
+        self._keys = keyspace.prefix("network", host.network)
+        self._host, self._backlog, self._actors, self._edges, self._bell = host, backlog, actors, edges, bell
+        self.lock = threading.RLock()
+        #: changes that were collected but not written, and the numbers to confirm when they are
+        self._rows: Rows = {}
+        self._marks: dict[LocalStep, int] = {}
+        self._failed = False
+        self._written: dict[str, Saved] = {}
+        self._thread: threading.Thread | None = None
+
+    # Reading
+
+    def crashed(self) -> bool:
+        """Return whether the last run ended without `close`."""
+        return self._keys.get("running") is not None
+
+    def actor(self, name: str, member: Member) -> Saved | None:
+        """Return what is stored of an actor.
+
+        :raises StoreDamaged: if it cannot be read
+        """
+        data = self._keys.get(("actor", name))
+        if data is None:
+            return None
+        form, stages, memory, waiting, queued = self._decode(
+            name, data, tuple[str, list[bytes], bytes, int, bool]
+        )
+        try:
+            return Saved(form, stages, member.memory.loaded(memory, name), waiting, queued)
+        except WiringError as error:
+            raise self._damaged(name, error.what) from None
+
+    def waiting(self, members: Mapping[str, Member]) -> list[tuple[Slot, bytes, int]]:
+        """Return the values that waited for room, each with its input and its number.
+
+        :raises StoreDamaged: if one cannot be read
+        """
+        found: list[tuple[Slot, bytes, int]] = []
+        for entry in self._keys.scan("backlog"):
+            name, own, data = self._decode("an event", entry.value, tuple[str, str, bytes])
+            found.append(((members[name].key if name in members else None, own), data, int(entry.key[1])))
+        return found
+
+    def is_new(self, port: str, values: Iterable[bytes]) -> bool:
+        """Note the initial events of an input. Return False if an earlier run had the same ones."""
+        digest = hashlib.sha256(msgspec.msgpack.encode([*values])).digest()
+        self._rows[self._keys.full_key(("initial", port))] = digest
+        return self._keys.get(("initial", port)) != digest
+
+    def spool(self, source: Route[Any], sink: Route[Any]) -> Spool:
+        """Attach a durable connection."""
+        return Spool(
+            self._host.graph, source, sink, self._keys.prefix("spool", source.text, sink.text), self._bell.set
+        )
+
+    def _decode(self, what: str, data: bytes, kind: Any) -> Any:
+        if data[:1] != bytes([_VERSION]):
+            raise self._damaged(what, "the format is unknown")
+        try:
+            return msgspec.msgpack.decode(data[1:], type=kind)
+        except (msgspec.MsgspecError, UnicodeError) as error:
+            raise self._damaged(what, str(error)) from None
+
+    def _damaged(self, what: str, why: str) -> StoreDamaged:
+        return StoreDamaged(
+            f"what {self._host.network} has stored of {what} cannot be read: {why}",
+            fix="start the version that wrote it, restore a backup, or use a new store",
+            path=str(self._keys.path),
+            offset=0,
+        )
+
+    # Writing
+
+    def start(self) -> None:
+        """Write snapshots from now on."""
+        self._rows[self._keys.full_key("running")] = b""
+        self._thread = threading.Thread(
+            target=self._run, name=f"meshfold store {self._host.network}", daemon=True
+        )
+        self._bell.set()
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread."""
+        thread, self._thread = self._thread, None
+        self._bell.set()
+        if thread is not None:
+            thread.join()
+
+    def commit(self) -> bool:
+        """Write a snapshot, and let go on what waited for it. Return whether events were delivered.
+
+        :raises StoreUnavailable: if it cannot be written. The next call tries again
+        """
+        with self.lock:
+            if self._failed:
+                # The last write has failed. Without a new snapshot, the queues fill and the producers wait.
+                self.write()
+            between_turns(self._host.graph, self.collect)
+            for step, number in self.write().items():
+                step.control("confirm", number)
+            spools = [spool for spool in self._spools() if spool.waiting]
+            moved = (
+                between_turns(self._host.graph, lambda: [spool.deliver() for spool in spools])
+                if spools
+                else []
+            )
+            return self._backlog.deliver() or any(moved)
+
+    def collect(self, *, last: bool = False) -> None:
+        """Take a snapshot. Call it between two turns.
+
+        :param last: the network stops, and sends nothing more
+        """
+        if is_closed(self._host.graph):
+            return
+        key = self._keys.full_key
+        for name in self._written.keys() - self._actors.keys():
+            self._rows[key(("actor", name))] = None
+            del self._written[name]
+        for name, actor in self._actors.items():
+            saved, before = actor.save(), self._written.get(name)
+            if before is None or saved.stages != before.stages or saved.memory is not before.memory:
+                memory = saved.memory.save(name)
+                self._rows[key(("actor", name))] = _encode(
+                    saved.form, saved.stages, memory, saved.waiting, saved.queued
+                )
+                self._written[name] = saved
+            if actor.step is not None and (number := actor.step.gauges()["unconfirmed"]):
+                self._marks[actor.step] = number
+        for number, entry in self._backlog.changes().items():
+            found = None if entry is None else self._backlog.inputs.get(entry[0])
+            self._rows[key(("backlog", number))] = (
+                _encode(found[0], entry[0][1], entry[1]) if entry and found else None
+            )
+        for spool in self._spools():
+            self.take(spool)
+        if last:
+            self._rows[key("running")] = None
+
+    def take(self, spool: Spool) -> None:
+        """Make the changes of a durable connection part of the next snapshot."""
+        self._rows.update(spool.collect())
+
+    def write(self) -> dict[LocalStep, int]:
+        """Write what was collected, and return how far each actor is on disk. Raises the errors of `Keyspace.put`."""
+        self._failed = True
+        if self._rows:
+            self._keys.apply_all([(key, value, None) for key, value in self._rows.items()])
+        self._failed = False
+        marks, self._marks, self._rows = self._marks, {}, {}
+        return marks
+
+    def _spools(self) -> list[Spool]:
+        return [edge for edge in [*self._edges.values()] if isinstance(edge, Spool)]
+
+    def _run(self) -> None:
+        failure = ""
+        while True:
+            waits = len(self._backlog) or any(spool.waiting for spool in self._spools())
+            self._bell.wait(_WAITING_S if waits and not failure else _LOOK_S)
+            self._bell.clear()
+            if self._thread is None or is_closed(self._host.graph):
+                return
+            try:
+                if self.commit():
+                    self._bell.set()
+                failure = ""
+            except MeshfoldError as error:
+                if failure != (failure := reason_of(error)):
+                    self._host.reports.add(NetworkEvent(kind="failed", error=failure))
+
+
+def _encode(*fields: object) -> bytes:
+    return bytes([_VERSION]) + msgspec.msgpack.encode(fields)

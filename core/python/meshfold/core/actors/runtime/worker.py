@@ -1,0 +1,140 @@
+"""Workers lease the ticks of an actor, call it, and have the ticks settled. This one needs no thread."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any
+
+from meshfold._native import between_turns, in_turn
+from meshfold.core.actors.report import NetworkEvent, reason_of
+from meshfold.core.actors.runtime.supervisor import Supervisor
+from meshfold.core.errors import WiringError
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.design.member import Member
+    from meshfold.core.actors.runtime.step import LocalStep
+    from meshfold.core.actors.tick import Ending, Tick
+
+__all__ = ("Worker", "WorkerThread")
+
+
+class WorkerThread(threading.Thread):
+    """A thread that runs an actor. It must not wait for the network of that actor, whose reports are `owner`."""
+
+    owner: object = None
+
+
+class Worker:
+    """Runs ticks in the thread that runs the turn. Subclasses run them elsewhere.
+
+    The calls come in this order: `start`, `open`, `wake` any number of times, `halt`, `join`. A **life** of the actor
+    lasts from its method `start` to its method `stop`. After a restart, the next tick begins a new one.
+    """
+
+    def __init__(self, step: LocalStep, member: Member) -> None:
+        self._step, self._member = step, member
+        self._supervisor = Supervisor(step, member.policies)
+        self._alive = False
+        self._opened = False
+        #: the ticks of `start`, which count only if the whole network starts
+        self._first: list[tuple[Tick[Any], Ending | None]] = []
+
+    def start(self) -> None:
+        """Begin the first life of the actor.
+
+        :raises Exception: what its method `start` raised
+        """
+        self._begin_life()
+
+    def open(self) -> None:
+        """Commit what `start` did, and run ticks from now on."""
+        while self._first:
+            self._supervisor.settle(*self._first.pop(0))
+        self._opened = True
+        self._step.control("wake")
+
+    def wake(self) -> None:
+        """Called in a turn when there may be a tick."""
+        self._step.changed()
+        while self._opened and (tick := self._step.lease()) is not None:
+            error = self._call(tick)
+            if self._supervisor.settle(tick, tick.end(error)):
+                self._end_life()
+            if error is not None and not isinstance(error, Exception):
+                self._step.control("wake")
+                raise error
+
+    def halt(self) -> None:
+        """Begin no more ticks."""
+        self._step.stopping = True
+        self._step.control("stop")
+        self._rouse()
+
+    def join(self, end: float) -> None:
+        """Wait for the ticks that run, and end the life of the actor. Ticks that are given up stay in its inbox.
+
+        :param end: when to give them up, by `time.monotonic`
+        """
+        if not in_turn(self._step.graph):
+            between_turns(self._step.graph, lambda: None)
+        self._end_life()
+
+    def _rouse(self) -> None:
+        """Wake the threads of the worker."""
+
+    def _call(self, tick: Tick[Any]) -> BaseException | None:
+        """Call the actor, and return what it raised."""
+        try:
+            if not self._alive:
+                self._begin_life()
+            getattr(self._step.actor, tick.method)(tick)
+        except BaseException as error:  # noqa: BLE001 - the policy decides
+            return error
+        return None
+
+    def _begin_life(self) -> None:
+        tick = self._renew()
+        try:
+            self._step.actor.start(tick)
+            self._began(tick, tick.end(None))
+        except BaseException:
+            self._end_life()
+            raise
+
+    def _renew(self) -> Tick[Any]:
+        """Prepare a life, and return the tick for `start`."""
+        if self._opened:
+            self._step.actor = self._member.renewed()
+        self._alive = True
+        return self._step.first_tick()
+
+    def _began(self, tick: Tick[Any], ending: Ending | None) -> None:
+        if ending is not None and ending.failure is not None:
+            name = self._step.name
+            raise WiringError(f"{name} cannot start: {ending.failure}", fix="remove the cause", item=name)
+        if self._opened:
+            self._supervisor.settle(tick, ending)
+        else:
+            self._first.append((tick, ending))
+
+    def _end_life(self) -> None:
+        alive, self._alive = self._alive, False
+        try:
+            if alive:
+                self._step.actor.stop()
+        except Exception as error:  # noqa: BLE001 - the actor stops in any case
+            self._step.report_failure(None, reason_of(error))
+
+    def _thread(self, target: Any, *args: Any) -> WorkerThread:
+        thread = WorkerThread(target=target, args=args, name=f"meshfold actor {self._step.name}", daemon=True)
+        thread.owner = self._step.reports
+        thread.start()
+        return thread
+
+    def _overdue(self) -> str:
+        return f"TimeoutError: the tick exceeded its deadline of {self._member.spec.deadline} s"
+
+    def _report_abandoned(self, tick: Tick[Any] | None) -> None:
+        self._step.reports.add(
+            NetworkEvent(kind="abandoned", actor=self._step.name, tick=tick.id if tick else "")
+        )

@@ -1,0 +1,200 @@
+//! Actors that the caller runs: their counters, their wakeups, and the turns that their results start.
+//!
+//! The state of such an actor is in its first stage, an `Inbox`. Its outputs are the side outputs of the node, in order.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use super::{Call, Engine};
+use crate::node::Node;
+use crate::operator::inbox::{Cause, Emit, Inbox};
+use crate::operator::{Fate, Move, Operator};
+use crate::registry::DropReason;
+use crate::value::Value;
+
+/// Actors that have results.
+#[derive(Default)]
+pub(super) struct Senders {
+    /// Those that may have credit. They take turns.
+    pub(super) ready: VecDeque<u32>,
+    /// Those that found none.
+    blocked: BTreeSet<u32>,
+}
+
+impl Senders {
+    /// Let blocked actors try again.
+    pub(super) fn resume(&mut self) {
+        while let Some(id) = self.blocked.pop_first() {
+            self.ready.push_back(id);
+        }
+    }
+}
+
+impl Node {
+    fn inbox(&mut self) -> Option<&mut Inbox> {
+        self.operator(0)?.inbox()
+    }
+}
+
+impl Engine {
+    /// Return the inbox of an actor. Call `attend` after every change but `lease`.
+    pub fn inbox(&mut self, id: u32) -> Option<&mut Inbox> {
+        self.nodes.get_mut(&id)?.inbox()
+    }
+
+    /// Act on what has changed in the inbox of a node, if it has one.
+    pub fn attend(&mut self, id: u32) {
+        let Some(inbox) = self.nodes.get_mut(&id).and_then(Node::inbox) else {
+            return;
+        };
+        if inbox.wakes() {
+            self.wakes.push_back(id);
+        }
+        self.due = self.due.min(inbox.deadline().unwrap_or(i64::MAX));
+        if inbox.oldest(0).is_some() && !self.senders.ready.contains(&id) {
+            self.senders.blocked.remove(&id);
+            self.senders.ready.push_back(id);
+        }
+        if inbox.completed.is_empty() {
+            return;
+        }
+        while let Some((port, event)) = self.inbox(id).and_then(|inbox| inbox.completed.pop()) {
+            let edge = self.nodes[&id].inputs[port].0;
+            self.account(
+                id,
+                Move {
+                    edge,
+                    id: event,
+                    what: Fate::Released,
+                },
+            );
+        }
+        self.resume_held();
+    }
+
+    /// Start the turn of a result that has credit. Returns false if no actor had results.
+    pub(super) fn send_result(&mut self) -> bool {
+        let Some(id) = self.senders.ready.pop_front() else {
+            return false;
+        };
+        let mut full = 0;
+        while let Some(output) = self.inbox(id).and_then(|inbox| inbox.oldest(full)) {
+            let route = self.nodes[&id].sides[output].2;
+            if !self.has_credit(route) {
+                full |= 1 << output;
+            } else if let Some(mut result) = self.inbox(id).and_then(|inbox| inbox.take(output)) {
+                result.item.ingest = self.clock;
+                self.turn_reserved = self
+                    .spend(route, result.payload.len(), self.clock)
+                    .ok()
+                    .flatten();
+                self.land_in_turn(id, route, result.item, result.payload, true);
+                self.senders.ready.push_back(id);
+                return true;
+            }
+        }
+        if full != 0 {
+            self.senders.blocked.insert(id);
+        }
+        if let Some(inbox) = self.inbox(id) {
+            inbox.blocked = full != 0;
+            if inbox.wakes() {
+                self.wakes.push_back(id);
+            }
+        }
+        true
+    }
+
+    /// Publish the results of a tick that ran in the turn of its events.
+    pub fn resume_tick(&mut self, call: Call, results: Vec<Emit>) {
+        let items = std::iter::repeat_n(call.item.with(Value::None), results.len());
+        for (result, mut item) in results.into_iter().zip(items) {
+            let node = self.nodes.get(&call.node);
+            if let Some(&(_, _, route)) = node.and_then(|node| node.sides.get(result.output)) {
+                item.key = result.key.or(item.key.take());
+                self.land_in_turn(call.node, route, item, result.payload, true);
+            }
+        }
+    }
+
+    /// Return one bit for each output of an actor whose declared bound these taints exceed.
+    pub fn refused_outputs(&self, id: u32, taints: u64) -> u128 {
+        let sides = self.nodes.get(&id).into_iter().flat_map(|node| &node.sides);
+        let bounded = sides.filter(|side| self.routes[side.2].bound.is_declared());
+        let refused = bounded.filter(|side| self.above(side.2, taints) != 0);
+        refused.fold(0, |bits, side| bits | 1 << side.1)
+    }
+
+    /// Return how many values a tick may send on an output now; see `Inbox::credit`.
+    pub fn send_credit(&mut self, id: u32, lease: u64, output: usize) -> Option<usize> {
+        let room = self.available(self.nodes.get(&id)?.sides.get(output)?.2);
+        self.inbox(id)?.credit(lease, output, room)
+    }
+
+    /// Send a value of a running tick. With the lease 0, the value has no parents.
+    pub fn send(&mut self, id: u32, lease: u64, result: Emit) {
+        match self.nodes.get_mut(&id).and_then(Node::inbox) {
+            Some(inbox) if lease == 0 => inbox.post(inbox.uncaused(self.clock, &self.out), result),
+            Some(inbox) => inbox.send(lease, result),
+            None => {}
+        }
+    }
+
+    /// Count a failed tick of an actor.
+    pub fn count_failure(&mut self, id: u32) {
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.failed += 1;
+        }
+    }
+
+    /// Tell the stages of a node that its network drains. Then call `step` until it returns `Idle`.
+    pub fn drain(&mut self, id: u32) {
+        for stage in 0..self.nodes.get(&id).map_or(0, |node| node.stages.len()) {
+            if let Some(operator) = self
+                .nodes
+                .get_mut(&id)
+                .and_then(|node| node.operator(stage))
+            {
+                match operator.inbox() {
+                    Some(inbox) => inbox.signal(Cause::Drain, self.clock, &self.out),
+                    None => operator.on_drain(&mut self.out),
+                }
+                self.spill(id, stage);
+            }
+        }
+    }
+
+    /// Whether a node has work that it will do without further events.
+    pub fn is_busy(&self, id: u32) -> bool {
+        self.nodes.get(&id).is_some_and(|node| {
+            node.native().any(|(_, operator)| operator.busy())
+                || node.outputs().any(|route| self.held.has_results(route))
+        })
+    }
+
+    /// Count the events in the state that a node has loaded as pending, so that they use credit.
+    pub(super) fn rejoin(&mut self, id: u32) {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let mut ports: Vec<_> = node.inputs.iter().filter(|input| input.1 == 0).collect();
+        ports.sort_by_key(|input| input.2);
+        let inputs: Vec<_> = ports
+            .iter()
+            .map(|input| (input.0, self.edges[&input.0].route))
+            .collect();
+        let Some(pending) = node.operator(0).and_then(|first| first.rejoin(&inputs)) else {
+            return;
+        };
+        for (port, (edge, _)) in inputs.iter().enumerate() {
+            let Some(edge) = self.edges.get_mut(edge) else {
+                continue;
+            };
+            edge.ledger.close(DropReason::Closed);
+            for (_, event) in pending.iter().filter(|entry| entry.0 == port) {
+                let row = edge.ledger.row(event.producer, event.incarnation);
+                row.offered += 1;
+                row.pending += 1;
+            }
+        }
+    }
+}

@@ -1,0 +1,596 @@
+//! `inbox`: the ticks of an actor that the caller runs, and their results.
+//!
+//! `tick` decides which events belong together. With `direct`, each tick goes on to the next stage in the same turn.
+//! Otherwise it waits here until a worker leases it and settles it. Its results wait here until there is credit.
+//!
+//! Invariants
+//! - The events of a tick are pending on their edges until the tick is complete.
+//! - Ticks complete in the order they were formed, whatever the order in which they are settled.
+//! - A lease is settled once. A later attempt to settle it changes nothing.
+//! - With `stored`, a tick is leased and a result is sent only after the caller has confirmed that it is on disk.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value as Config;
+
+use super::scatter::{NUMBERED, WAYS_MAX};
+use super::tick::{Tick, inputs_of};
+use super::{BuildError, Fate, Item, Operator, Out, config, load, save};
+use crate::event::EventId;
+use crate::payload::Payload;
+use crate::registry::DELIVERY_DUPLICATED;
+use crate::taint;
+
+/// No tick is leased while this many results wait.
+const UNSENT_MAX: usize = 256;
+/// While an actor stops, its tick may send this many values without credit, so that it can end.
+const STOPPING_CREDIT: usize = 65_536;
+
+/// The numbered outputs, and one more for dead letters.
+const OUTPUTS: [&str; WAYS_MAX + 1] = {
+    let mut names = ["64"; WAYS_MAX + 1];
+    names.split_at_mut(WAYS_MAX).0.copy_from_slice(&NUMBERED);
+    names
+};
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Settings {
+    /// The settings of `tick`. None: the actor has no inputs.
+    tick: Option<Config>,
+    /// Identifies the inputs and how they are combined. Saved events are loaded only if it is the same.
+    inputs: String,
+    /// Identifies each output. Saved results go to the output with the same text.
+    outputs: Vec<String>,
+    /// Taints of all results.
+    taints: Vec<String>,
+    direct: bool,
+    stored: bool,
+    /// Whether later ticks may run while one waits to be repeated.
+    parallel: bool,
+}
+
+/// Why an actor has a tick.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// Events have arrived.
+    Events,
+    /// The actor starts.
+    #[default]
+    Start,
+    /// Its timer has expired.
+    Timer,
+    /// Its network drains.
+    Drain,
+}
+
+/// A value for an output.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Emit {
+    /// The number of the output.
+    pub output: usize,
+    /// The encoded value.
+    pub payload: Payload,
+    /// The partition key. None: that of the tick.
+    pub key: Option<Arc<str>>,
+}
+
+/// What becomes of a leased tick.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It is complete.
+    Done,
+    /// It is complete, and is kept as a dead letter.
+    Dead,
+    /// It failed, and is repeated at this time of the steady clock.
+    Retry(i64),
+    /// It failed, and the actor stops. It is the next tick when the actor resumes.
+    Stop,
+    /// It did not run.
+    Return,
+}
+
+/// A tick that is not complete.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Entry {
+    /// Why the actor has this tick.
+    pub cause: Cause,
+    /// The events, as `tick` lists them, and the lineage of the results.
+    pub item: Item,
+    /// How often the tick has failed.
+    pub failures: u32,
+    /// The number of the current lease. 0: none.
+    #[serde(skip)]
+    pub lease: u64,
+    /// One bit for each port whose event is pending because of this tick.
+    held: u64,
+    number: u64,
+    /// The steady time of the next attempt, and how long the pause was.
+    pause: Option<(i64, i64)>,
+    /// Values sent by the current attempt, and the most that any attempt has sent.
+    sent: (u64, u64),
+    /// The results, while earlier ticks still run.
+    results: Option<Vec<Emit>>,
+}
+
+/// A result that waits for credit.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Unsent {
+    number: u64,
+    pub(crate) item: Item,
+    pub(crate) payload: Payload,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct State {
+    ticks: VecDeque<Entry>,
+    dead: VecDeque<Entry>,
+    /// The results of each output.
+    unsent: Vec<VecDeque<Unsent>>,
+    /// When the timer expires, and how long it was set for.
+    timer: Option<(i64, i64)>,
+    /// The number of the latest tick or result.
+    number: u64,
+}
+
+/// How far an actor is from its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// It runs.
+    Running,
+    /// It works off its events, but its timer rests, and it may not send outside of ticks.
+    Draining,
+    /// It begins no more ticks.
+    Stopping,
+}
+
+/// See the module.
+#[allow(missing_debug_implementations, reason = "may be large")]
+pub struct Inbox {
+    settings: Settings,
+    tick: Option<Tick>,
+    state: State,
+    taints: u64,
+    leases: u64,
+    /// Ticks and results up to this number are on disk.
+    confirmed: u64,
+    /// Whether the last call of `lease` found nothing.
+    pub asleep: bool,
+    /// Whether a result has found no credit.
+    pub(crate) blocked: bool,
+    /// Whether a failure has stopped the actor.
+    pub stopped: bool,
+    /// How far the actor is from its end.
+    pub phase: Phase,
+    /// Events of complete ticks, as (port, id). The engine takes them and counts them as delivered.
+    pub(crate) completed: Vec<(usize, EventId)>,
+}
+
+pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
+    let settings: Settings = config(with)?;
+    if settings.outputs.len() > OUTPUTS.len() {
+        return Err(BuildError(format!("more than {WAYS_MAX} outputs")));
+    }
+    let mut taints = 0;
+    for name in &settings.taints {
+        taints |= taint::bit(name).ok_or_else(|| BuildError(format!("unknown taint {name}")))?;
+    }
+    let mut state = State::default();
+    state
+        .unsent
+        .resize_with(settings.outputs.len(), VecDeque::new);
+    Ok(Box::new(Inbox {
+        tick: settings.tick.as_ref().map(Tick::new).transpose()?,
+        confirmed: if settings.stored { 0 } else { u64::MAX },
+        settings,
+        state,
+        taints,
+        leases: 0,
+        asleep: true,
+        blocked: false,
+        stopped: false,
+        phase: Phase::Running,
+        completed: Vec::new(),
+    }))
+}
+
+impl Entry {
+    /// The events that are pending because of this tick, as (port, id).
+    fn pending(&self) -> impl Iterator<Item = (usize, EventId)> + '_ {
+        let held = inputs_of(&self.item.value)
+            .1
+            .filter(|(port, _)| self.held >> port & 1 == 1);
+        held.map(|(port, event)| (port, event.id()))
+    }
+}
+
+impl Inbox {
+    fn add(&mut self, entry: Entry) {
+        self.state.number += 1;
+        let number = self.state.number;
+        self.state.ticks.push_back(Entry { number, ..entry });
+    }
+
+    /// Return an item that no event caused.
+    pub(crate) fn uncaused(&self, now: i64, out: &Out) -> Item {
+        let mut item = Item::default();
+        (item.time, item.ingest) = (out.wall(now), now);
+        item.mark(self.taints);
+        item
+    }
+
+    /// Add a tick without events.
+    pub(crate) fn signal(&mut self, cause: Cause, now: i64, out: &Out) {
+        let item = self.uncaused(now, out);
+        self.add(Entry {
+            cause,
+            item,
+            ..Entry::default()
+        });
+    }
+
+    /// The position of the tick that can run next.
+    fn next(&self) -> Option<usize> {
+        let rests = self.stopped || self.phase == Phase::Stopping;
+        if rests || self.blocked || self.unsent() >= UNSENT_MAX {
+            return None;
+        }
+        let open = |entry: &Entry| {
+            let passed = self.settings.parallel && entry.pause.is_some();
+            entry.lease == 0 && entry.results.is_none() && !passed
+        };
+        let at = self.state.ticks.iter().position(open)?;
+        let entry = &self.state.ticks[at];
+        (entry.pause.is_none() && entry.number <= self.confirmed).then_some(at)
+    }
+
+    /// Lease the next tick. If there is none, the caller is woken when there may be one.
+    pub fn lease(&mut self) -> Option<&Entry> {
+        let next = self.next();
+        self.asleep |= next.is_none();
+        let entry = &mut self.state.ticks[next?];
+        self.leases += 1;
+        (entry.lease, entry.sent.0) = (self.leases, 0);
+        Some(entry)
+    }
+
+    /// Whether the caller has to be woken, to run a tick or to store something. True once for each sleep.
+    pub(crate) fn wakes(&mut self) -> bool {
+        let wakes = self.asleep && (self.next().is_some() || self.state.number > self.confirmed);
+        self.asleep &= !wakes;
+        wakes
+    }
+
+    fn leased(&mut self, lease: u64) -> Option<&mut Entry> {
+        self.state
+            .ticks
+            .iter_mut()
+            .find(|entry| entry.lease == lease)
+    }
+
+    /// End a lease. Returns false, and does nothing, if it has already ended.
+    pub fn settle(&mut self, lease: u64, verdict: Verdict, results: Vec<Emit>, now: i64) -> bool {
+        let Some(entry) = self.leased(lease).filter(|_| lease != 0) else {
+            return false;
+        };
+        entry.lease = 0;
+        match verdict {
+            Verdict::Done => entry.results = Some(results),
+            Verdict::Dead => {
+                let dead = Entry {
+                    held: 0,
+                    failures: 0,
+                    ..entry.clone()
+                };
+                entry.results = Some(results);
+                self.state.dead.push_back(dead);
+            }
+            Verdict::Retry(at) => {
+                entry.failures = entry.failures.saturating_add(1);
+                entry.pause = (at > now).then(|| (at, at.saturating_sub(now)));
+            }
+            Verdict::Stop => {
+                entry.failures = 0;
+                self.stopped = true;
+            }
+            Verdict::Return => {}
+        }
+        while let Some(results) = self
+            .state
+            .ticks
+            .front_mut()
+            .and_then(|entry| entry.results.take())
+            && let Some(entry) = self.state.ticks.pop_front()
+        {
+            self.completed.extend(entry.pending());
+            let items =
+                std::iter::repeat_n(entry.item.with(crate::value::Value::None), results.len());
+            for (result, item) in results.into_iter().zip(items) {
+                self.post(item, result);
+            }
+        }
+        true
+    }
+
+    /// Queue a result.
+    pub(crate) fn post(&mut self, mut item: Item, result: Emit) {
+        item.key = result.key.or(item.key.take());
+        self.state.number += 1;
+        let (number, payload) = (self.state.number, result.payload);
+        if let Some(queue) = self.state.unsent.get_mut(result.output) {
+            queue.push_back(Unsent {
+                number,
+                item,
+                payload,
+            });
+        }
+    }
+
+    /// Queue a value that a tick sends before its end. If an earlier attempt got as far, it is marked as a duplicate.
+    pub(crate) fn send(&mut self, lease: u64, result: Emit) {
+        let Some(entry) = self.leased(lease) else {
+            return;
+        };
+        let mut item = entry.item.clone().with(crate::value::Value::None);
+        let (now, most) = entry.sent;
+        if now < most {
+            item.mark(DELIVERY_DUPLICATED);
+        }
+        entry.sent = (now + 1, most.max(now + 1));
+        self.post(item, result);
+    }
+
+    /// How many values may be sent on an output whose readers have room for `room`. The lease 0 stands for a sender
+    /// outside of ticks. None: the lease has ended, or the actor stops.
+    pub(crate) fn credit(&mut self, lease: u64, output: usize, room: usize) -> Option<usize> {
+        let room = match (lease, self.phase) {
+            (0, Phase::Running) => room,
+            (0, Phase::Draining) => 0,
+            (0, Phase::Stopping) => return None,
+            (_, Phase::Stopping) => self.leased(lease).and(Some(STOPPING_CREDIT))?,
+            _ => self.leased(lease).and(Some(room))?,
+        };
+        Some(room.saturating_sub(self.state.unsent.get(output)?.len()))
+    }
+
+    /// The output with the oldest result that may be sent, except the outputs in the bit set `full`.
+    pub(crate) fn oldest(&self, full: u128) -> Option<usize> {
+        let queues = self.state.unsent.iter().enumerate();
+        let heads = queues.filter_map(|(output, queue)| Some((queue.front()?.number, output)));
+        let open =
+            heads.filter(|(number, output)| *number <= self.confirmed && full >> output & 1 == 0);
+        open.min().map(|(_, output)| output)
+    }
+
+    pub(crate) fn take(&mut self, output: usize) -> Option<Unsent> {
+        self.state.unsent[output].pop_front()
+    }
+
+    fn unsent(&self) -> usize {
+        self.state.unsent.iter().map(VecDeque::len).sum()
+    }
+
+    /// Let the timer expire `after` ns from now. None: never.
+    pub fn set_timer(&mut self, now: i64, after: Option<i64>) {
+        self.state.timer = after.map(|after| (now.saturating_add(after), after));
+    }
+
+    /// The number of the latest tick or result. 0 if all are on disk.
+    pub fn unconfirmed(&self) -> u64 {
+        if self.state.number > self.confirmed {
+            self.state.number
+        } else {
+            0
+        }
+    }
+
+    /// Note that all ticks and results up to a number are on disk.
+    pub fn confirm(&mut self, number: u64) {
+        self.confirmed = self.confirmed.max(number);
+    }
+
+    /// Mark all waiting results as duplicates: they may have been sent before a crash.
+    pub fn mark_repeated(&mut self) {
+        for result in self.state.unsent.iter_mut().flatten() {
+            result.item.mark(DELIVERY_DUPLICATED);
+        }
+    }
+
+    /// Make ticks of all dead letters, or discard them. Returns their number.
+    pub fn redrive(&mut self, discard: bool) -> usize {
+        let dead = std::mem::take(&mut self.state.dead);
+        let count = dead.len();
+        for entry in dead.into_iter().filter(|_| !discard) {
+            self.add(entry);
+        }
+        count
+    }
+}
+
+impl Operator for Inbox {
+    fn ports(&self) -> &'static [&'static str] {
+        self.tick.as_ref().map_or(&[], Tick::ports)
+    }
+
+    fn sides(&self) -> &'static [&'static str] {
+        &OUTPUTS[..self.settings.outputs.len()]
+    }
+
+    fn takes_events(&self) -> bool {
+        true
+    }
+
+    fn window(&self, port: usize) -> Option<usize> {
+        let tick = self.tick.as_ref()?;
+        if self.settings.direct {
+            return tick.window(port);
+        }
+        tick.queue_window(port)
+    }
+
+    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
+        let Some(tick) = &mut self.tick else { return };
+        if self.taints != 0 {
+            item.mark(self.taints);
+        }
+        if self.settings.direct {
+            return tick.on_item(port, item, out);
+        }
+        let (edge, id) = (item.edge, item.id);
+        tick.on_item(port, item, out);
+        let Some((_, item)) = out.items.pop() else {
+            return;
+        };
+        // Either `tick` has held and released the events of all ports, or it has passed on the new one.
+        let held = if out.moves.is_empty() {
+            out.moves.push(super::Move {
+                edge,
+                id,
+                what: Fate::Held,
+            });
+            1 << port
+        } else {
+            out.moves.retain(|entry| entry.what != Fate::Released);
+            u64::MAX
+        };
+        self.add(Entry {
+            cause: Cause::Events,
+            item,
+            held,
+            ..Entry::default()
+        });
+    }
+
+    fn timed(&self) -> bool {
+        !self.settings.direct
+    }
+
+    fn deadline(&self) -> Option<i64> {
+        // Ticks are leased in order, so those that pause come before the first one that never ran.
+        let ran = |entry: &&Entry| self.settings.parallel || entry.failures > 0 || entry.lease != 0;
+        let pauses = self
+            .state
+            .ticks
+            .iter()
+            .take_while(ran)
+            .filter_map(|entry| entry.pause);
+        let timer = self.state.timer.filter(|_| self.phase == Phase::Running);
+        pauses.chain(timer).map(|(at, _)| at).min()
+    }
+
+    fn on_time(&mut self, now: i64, out: &mut Out) {
+        for entry in &mut self.state.ticks {
+            entry.pause.take_if(|(at, _)| *at <= now);
+        }
+        if self.phase == Phase::Running && self.state.timer.take_if(|(at, _)| *at <= now).is_some()
+        {
+            self.signal(Cause::Timer, now, out);
+        }
+    }
+
+    fn resume(&mut self, now: i64) {
+        let State { ticks, timer, .. } = &mut self.state;
+        let pauses = ticks.iter_mut().filter_map(|entry| entry.pause.as_mut());
+        for (at, length) in pauses.chain(timer) {
+            *at = now.saturating_add(*length).min(*at);
+        }
+    }
+
+    fn boundary(&self) -> bool {
+        !self.settings.direct
+    }
+
+    fn busy(&self) -> bool {
+        !self.state.ticks.is_empty() || self.unsent() > 0
+    }
+
+    fn inbox(&mut self) -> Option<&mut Inbox> {
+        Some(self)
+    }
+
+    fn rejoin(&mut self, inputs: &[(u32, usize)]) -> Option<Vec<(usize, EventId)>> {
+        let mut pending = self.tick.as_mut()?.rejoin(inputs)?;
+        pending.extend(self.state.ticks.iter().flat_map(Entry::pending));
+        Some(pending)
+    }
+
+    fn gauges(&self) -> Vec<(&'static str, u64)> {
+        let ticks = &self.state.ticks;
+        let figures = [
+            (
+                "depth",
+                ticks.len() + self.tick.as_ref().map_or(0, Tick::depth),
+            ),
+            ("ticks", ticks.len()),
+            (
+                "running",
+                ticks.iter().filter(|entry| entry.lease != 0).count(),
+            ),
+            ("unsent", self.unsent()),
+            ("dead", self.state.dead.len()),
+            ("stopped", usize::from(self.stopped)),
+        ];
+        figures.map(|(name, figure)| (name, figure as u64)).into()
+    }
+
+    fn save(&self) -> Result<Vec<u8>, BuildError> {
+        let waiting = self.tick.as_ref().filter(|tick| tick.depth() > 0);
+        let waiting = waiting.map(Tick::save).transpose()?;
+        save(&(
+            &self.settings.inputs,
+            &self.settings.outputs,
+            waiting,
+            &self.state,
+        ))
+    }
+
+    fn load(&mut self, saved: &[u8]) -> Result<(), BuildError> {
+        let (inputs, outputs, waiting, mut state): (String, Vec<String>, Option<Vec<u8>>, State) =
+            load(saved)?;
+        let ticks = !state.ticks.is_empty() || !state.dead.is_empty();
+        if (ticks || waiting.is_some()) && inputs != self.settings.inputs {
+            return Err(BuildError(
+                "events wait for other inputs, or for another rule of waiting".into(),
+            ));
+        }
+        if self.settings.direct && (ticks || state.unsent.iter().any(|queue| !queue.is_empty())) {
+            return Err(BuildError(
+                "ticks or results wait, but the actor has no queue".into(),
+            ));
+        }
+        let moved = |output: usize| {
+            let found = self
+                .settings
+                .outputs
+                .iter()
+                .position(|name| Some(name) == outputs.get(output));
+            found.ok_or_else(|| BuildError("results wait for an output that is gone".into()))
+        };
+        let unsent = std::mem::take(&mut state.unsent);
+        state
+            .unsent
+            .resize_with(self.settings.outputs.len(), VecDeque::new);
+        for (output, queue) in unsent
+            .into_iter()
+            .enumerate()
+            .filter(|(_, queue)| !queue.is_empty())
+        {
+            state.unsent[moved(output)?] = queue;
+        }
+        for result in state
+            .ticks
+            .iter_mut()
+            .flat_map(|entry| entry.results.iter_mut().flatten())
+        {
+            result.output = moved(result.output)?;
+        }
+        let mut tick = self.settings.tick.as_ref().map(Tick::new).transpose()?;
+        if let (Some(tick), Some(waiting)) = (&mut tick, waiting) {
+            tick.load(&waiting)?;
+        }
+        (self.tick, self.state, self.blocked) = (tick, state, false);
+        Ok(())
+    }
+}

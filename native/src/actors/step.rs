@@ -1,0 +1,414 @@
+//! The base class of `Step`: the ports and the state of one installed actor, and its link to its inbox in the engine.
+
+use std::mem::{replace, take};
+use std::slice;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+
+use meshfold_core::engine::Engine;
+use meshfold_core::operator::inbox::{Cause, Emit, Phase, Verdict};
+use meshfold_core::operator::{Item, Operator, load, save};
+use meshfold_core::payload::Payload;
+use pyo3::exceptions::{PyException, PyValueError};
+use pyo3::gc::{PyTraverseError, PyVisit};
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyString};
+
+use super::TickBase;
+use crate::call::call;
+use crate::graph::{GraphBase, locked};
+use crate::held::show;
+use crate::route::RouteBase;
+
+/// A port as the actor has declared it, with its route.
+pub(super) struct Port {
+    declared: Py<PyAny>,
+    pub(super) name: String,
+    pub(super) route: Py<RouteBase>,
+    pub(super) collapse: bool,
+}
+
+type PortRow = (Py<PyAny>, String, Py<RouteBase>, bool);
+/// A result as Python sees it: (output, encoded value, key).
+type ResultRow<'py> = (usize, Bound<'py, PyBytes>, Option<String>);
+
+fn result_of((output, data, key): ResultRow<'_>) -> Emit {
+    Emit {
+        output,
+        payload: Payload::copy(data.as_bytes()),
+        key: key.map(Arc::from),
+    }
+}
+
+/// Find a port, which is given as its object or its name.
+fn find(ports: &[Port], port: &Bound<'_, PyAny>) -> Option<usize> {
+    ports
+        .iter()
+        .position(|known| known.declared.is(port))
+        .or_else(|| {
+            let name = port.cast::<PyString>().ok()?.to_str().ok()?;
+            ports.iter().position(|known| known.name == name)
+        })
+}
+
+/// The base class of `meshfold.core.actors.runtime.step.Step`.
+#[pyclass(subclass, frozen, module = "meshfold._native")]
+pub(crate) struct StepBase {
+    /// None in a worker process.
+    graph: Option<Py<GraphBase>>,
+    node: AtomicU32,
+    tick_class: Py<PyAny>,
+    pub(super) inputs: Vec<Port>,
+    pub(super) outputs: Vec<Port>,
+    memory: Mutex<Py<PyAny>>,
+}
+
+impl StepBase {
+    pub(super) fn input(&self, port: &Bound<'_, PyAny>) -> Option<usize> {
+        find(&self.inputs, port)
+    }
+
+    pub(super) fn output(&self, port: &Bound<'_, PyAny>) -> Option<usize> {
+        find(&self.outputs, port)
+    }
+
+    fn graph(&self) -> PyResult<&GraphBase> {
+        let graph = self.graph.as_ref().map(Py::get);
+        graph.ok_or_else(|| PyValueError::new_err("this step has no graph"))
+    }
+
+    fn tick<'py>(slf: &Bound<'py, Self>, mut fields: TickBase) -> PyResult<Bound<'py, TickBase>> {
+        let tick = slf
+            .get()
+            .tick_class
+            .bind(slf.py())
+            .call0()?
+            .cast_into::<TickBase>()?;
+        fields.step = Some(slf.clone().unbind());
+        *tick.borrow_mut() = fields;
+        Ok(tick)
+    }
+
+    /// Run a tick in the turn of its events, keep its state, and return its results.
+    pub(crate) fn run_direct(
+        slf: &Bound<'_, Self>,
+        item: &mut Item,
+        refused: u128,
+    ) -> PyResult<Vec<Emit>> {
+        let py = slf.py();
+        let (inputs, id, taints) = (take(&mut item.value), item.id, item.taints);
+        let tick = Self::tick(
+            slf,
+            TickBase {
+                cause: Cause::Events,
+                inputs,
+                id,
+                taints,
+                refused,
+                ..TickBase::default()
+            },
+        )?;
+        let run = slf.getattr(intern!(py, "run"))?.unbind();
+        let raised = match call(py, &run, slice::from_ref(tick.as_any())) {
+            Err(error) if !error.is_instance_of::<PyException>(py) => return Err(error),
+            result => result.err(),
+        };
+        let usual = raised.is_none() && tick.borrow().over && tick.borrow().extras.is_none();
+        if !usual && !slf.call_method1("conclude", (&tick, raised))?.is_truthy()? {
+            return Ok(Vec::new());
+        }
+        let memory = tick.borrow_mut().memory.take();
+        if let Some(memory) = memory {
+            slf.get().set_memory(memory);
+        }
+        Ok(take(&mut tick.borrow_mut().results))
+    }
+
+    /// Change the actor's part of the engine, and run what follows from it.
+    fn change<T>(
+        &self,
+        py: Python<'_>,
+        change: impl FnOnce(&mut Engine, u32, i64) -> T,
+    ) -> PyResult<T> {
+        let graph = self.graph()?;
+        let now = graph.clock.now(py)?;
+        let mut state = graph.unpaused(py)?;
+        state.engine.read_clocks(now);
+        let result = change(&mut state.engine, self.number(), now.steady);
+        state.engine.attend(self.number());
+        if state.owner == 0 {
+            graph.turn(py, state, None)?;
+        }
+        Ok(result)
+    }
+}
+
+#[pymethods]
+impl StepBase {
+    #[new]
+    fn new(
+        py: Python<'_>,
+        graph: Option<Py<GraphBase>>,
+        tick_class: Py<PyAny>,
+        inputs: Vec<PortRow>,
+        outputs: Vec<PortRow>,
+    ) -> Self {
+        let port = |(declared, name, route, collapse)| Port {
+            declared,
+            name,
+            route,
+            collapse,
+        };
+        Self {
+            graph,
+            node: AtomicU32::new(0),
+            tick_class,
+            inputs: inputs.into_iter().map(port).collect(),
+            outputs: outputs.into_iter().map(port).collect(),
+            memory: Mutex::new(py.None()),
+        }
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.graph)?;
+        visit.call(&self.tick_class)?;
+        for port in self.inputs.iter().chain(&self.outputs) {
+            visit.call(&port.declared)?;
+            visit.call(&port.route)?;
+        }
+        show(&self.memory, |memory| visit.call(memory))
+    }
+
+    /// The number of the operator.
+    #[getter]
+    fn number(&self) -> u32 {
+        self.node.load(Ordering::Relaxed)
+    }
+
+    #[setter]
+    fn set_number(&self, number: u32) {
+        self.node.store(number, Ordering::Relaxed);
+    }
+
+    /// The state and the pools after the last complete tick.
+    #[getter]
+    fn memory(&self, py: Python<'_>) -> Py<PyAny> {
+        locked(&self.memory).clone_ref(py)
+    }
+
+    #[setter]
+    fn set_memory(&self, memory: Py<PyAny>) {
+        let before = replace(&mut *locked(&self.memory), memory);
+        drop(before);
+    }
+
+    /// Return a tick for the method `start`.
+    fn first_tick<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, TickBase>> {
+        Self::tick(slf, TickBase::default())
+    }
+
+    /// Lease the next tick. If there is none, the operator's function `wake` is called when there may be one.
+    fn lease<'py>(slf: &Bound<'py, Self>) -> PyResult<Option<Bound<'py, TickBase>>> {
+        let id = slf.get().number();
+        let mut state = slf.get().graph()?.state();
+        let Some(entry) = state.engine.inbox(id).and_then(|inbox| inbox.lease()) else {
+            return Ok(None);
+        };
+        let mut fields = TickBase {
+            cause: entry.cause,
+            inputs: entry.item.value.clone(),
+            id: entry.item.id,
+            taints: entry.item.taints,
+            failures: entry.failures,
+            lease: entry.lease,
+            ..TickBase::default()
+        };
+        fields.refused = state.engine.refused_outputs(id, fields.taints);
+        drop(state);
+        Self::tick(slf, fields).map(Some)
+    }
+
+    /// Complete a tick: keep its state, queue its results and acknowledge its events, all at once. `timer` sets the
+    /// timer to so many ns, or clears it if it is negative. Return false, and do nothing, if its lease has ended.
+    #[pyo3(signature = (tick, timer = None))]
+    fn commit(&self, tick: &Bound<'_, TickBase>, timer: Option<i64>) -> PyResult<bool> {
+        let mut this = tick.borrow_mut();
+        let (lease, results, mut memory) =
+            (this.lease, take(&mut this.results), this.memory.take());
+        drop(this);
+        self.change(tick.py(), |engine, id, now| {
+            if lease == 0 {
+                for result in results {
+                    engine.send(id, 0, result);
+                }
+            } else if !engine
+                .inbox(id)
+                .is_some_and(|inbox| inbox.settle(lease, Verdict::Done, results, now))
+            {
+                return false;
+            }
+            if let (Some(after), Some(inbox)) = (timer, engine.inbox(id)) {
+                inbox.set_timer(now, (after >= 0).then_some(after));
+            }
+            if let Some(memory) = &mut memory {
+                std::mem::swap(memory, &mut locked(&self.memory));
+            }
+            true
+        })
+    }
+
+    /// End the lease of a tick without its results. The verdict is `skip`, `dead` (with a letter to send), `retry`
+    /// (after `pause` ns), `stop` or `return`.
+    #[pyo3(signature = (tick, verdict, pause = 0, letter = None))]
+    fn reject(
+        &self,
+        tick: &Bound<'_, TickBase>,
+        verdict: &str,
+        pause: i64,
+        letter: Option<ResultRow<'_>>,
+    ) -> PyResult<()> {
+        let (lease, results) = (
+            tick.borrow().lease,
+            letter.map(result_of).into_iter().collect(),
+        );
+        self.change(tick.py(), |engine, id, now| {
+            let verdict = match verdict {
+                "skip" => Verdict::Done,
+                "dead" => Verdict::Dead,
+                "retry" => Verdict::Retry(now.saturating_add(pause)),
+                "stop" => Verdict::Stop,
+                _ => Verdict::Return,
+            };
+            if let Some(inbox) = engine.inbox(id) {
+                inbox.settle(lease, verdict, results, now);
+            }
+        })
+    }
+
+    /// Count a failure of the actor.
+    fn count_failure(&self, py: Python<'_>, why: &str) -> PyResult<()> {
+        self.graph()?.state().engine.count_failure(self.number());
+        self.graph()?.keep_failure(py, self.number(), why);
+        Ok(())
+    }
+
+    /// Check and encode a value like `emit`. Return the number of the output and the bytes.
+    fn encode<'py>(
+        slf: &Bound<'py, Self>,
+        tick: &Bound<'py, TickBase>,
+        port: &Bound<'py, PyAny>,
+        value: &Bound<'py, PyAny>,
+    ) -> PyResult<(usize, Bound<'py, PyBytes>)> {
+        let result = TickBase::encoded(tick, slf, port, value)?;
+        Ok((result.output, PyBytes::new(slf.py(), &result.payload)))
+    }
+
+    /// Send a value if there is credit, and return whether there was. None: the lease or the actor has ended.
+    fn offer(&self, tick: &Bound<'_, TickBase>, result: ResultRow<'_>) -> PyResult<Option<bool>> {
+        let (lease, result) = (tick.borrow().lease, result_of(result));
+        self.change(tick.py(), |engine, id, _| {
+            let fits = engine.send_credit(id, lease, result.output)? > 0;
+            if fits {
+                engine.send(id, lease, result);
+            }
+            Some(fits)
+        })
+    }
+
+    /// Return the credit of an output. Wait at most `timeout` seconds while it is 0. None: see `offer`.
+    fn credit(
+        &self,
+        tick: &Bound<'_, TickBase>,
+        output: usize,
+        timeout: f64,
+    ) -> PyResult<Option<usize>> {
+        let (id, lease, mut credit) = (self.number(), tick.borrow().lease, None);
+        self.graph()?
+            .wait_until(tick.py(), Some(timeout), |state| {
+                credit = state.engine.send_credit(id, lease, output);
+                credit != Some(0)
+            })?;
+        Ok(credit)
+    }
+
+    /// Give the inbox an order, and return a number where the order has one.
+    #[pyo3(signature = (order, number = 0))]
+    fn control(&self, py: Python<'_>, order: &str, number: u64) -> PyResult<u64> {
+        self.change(py, |engine, id, _| {
+            let Some(inbox) = engine.inbox(id) else {
+                return Ok(0);
+            };
+            match order {
+                "wake" => inbox.asleep = true,
+                "drain" => inbox.phase = Phase::Draining,
+                "stop" => inbox.phase = Phase::Stopping,
+                "resume" => inbox.stopped = false,
+                "confirm" => inbox.confirm(number),
+                "repeated" => inbox.mark_repeated(),
+                "redrive" | "discard" => return Ok(inbox.redrive(order == "discard") as u64),
+                _ => return Err(PyValueError::new_err("unknown order")),
+            }
+            Ok(0)
+        })?
+    }
+
+    /// Return the gauges of the inbox, and as `unconfirmed` the number to confirm when it is stored.
+    fn gauges(&self) -> PyResult<std::collections::HashMap<&'static str, u64>> {
+        let mut state = self.graph()?.state();
+        let inbox = state.engine.inbox(self.number());
+        let figures = inbox
+            .map(|inbox| [inbox.gauges(), vec![("unconfirmed", inbox.unconfirmed())]].concat());
+        Ok(figures.into_iter().flatten().collect())
+    }
+
+    /// Return the inputs of a tick as bytes, for a worker process.
+    #[staticmethod]
+    fn pack(tick: &TickBase) -> PyResult<Vec<u8>> {
+        let fields = (
+            tick.cause,
+            &tick.inputs,
+            tick.id,
+            tick.taints,
+            tick.refused,
+            tick.failures,
+        );
+        save(&fields).map_err(|why| PyValueError::new_err(why.0))
+    }
+
+    /// Return the tick that `pack` has packed.
+    fn unpack<'py>(slf: &Bound<'py, Self>, data: &[u8]) -> PyResult<Bound<'py, TickBase>> {
+        let (cause, inputs, id, taints, refused, failures) =
+            load(data).map_err(|why| PyValueError::new_err(why.0))?;
+        Self::tick(
+            slf,
+            TickBase {
+                cause,
+                inputs,
+                id,
+                taints,
+                refused,
+                failures,
+                ..TickBase::default()
+            },
+        )
+    }
+
+    /// Return the results of a tick as bytes, and its state and pools if it has used them.
+    #[staticmethod]
+    fn pack_results(py: Python<'_>, tick: &TickBase) -> PyResult<(Vec<u8>, Option<Py<PyAny>>)> {
+        let results = save(&tick.results).map_err(|why| PyValueError::new_err(why.0))?;
+        Ok((
+            results,
+            tick.memory.as_ref().map(|memory| memory.clone_ref(py)),
+        ))
+    }
+
+    /// Give a tick what `pack_results` has returned in a worker process.
+    #[staticmethod]
+    fn unpack_results(tick: &mut TickBase, data: &[u8], memory: Option<Py<PyAny>>) -> PyResult<()> {
+        tick.results = load(data).map_err(|why| PyValueError::new_err(why.0))?;
+        tick.memory = memory;
+        Ok(())
+    }
+}
