@@ -217,9 +217,9 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
         shadow.device(lambda value: value)
         take = WriteServer.take
 
-        async def noting(served: WriteServer, writer: Identity, write: Write) -> dict[str, Any]:
+        def noting(served: WriteServer, writer: Identity, write: Write) -> object:
             asked.append(write)
-            return await take(served, writer, write)
+            return take(served, writer, write)
 
         monkeypatch.setattr(WriteServer, "take", noting)
         await edge.share(LAMP.request).close()

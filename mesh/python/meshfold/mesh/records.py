@@ -99,7 +99,7 @@ class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     payload_bytes: _Count | None = None
 
 
-class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """A command for one node, with the grants of the sender, which may send no heartbeats."""
 
     command: str
@@ -109,9 +109,11 @@ class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     nonce: bytes = b""
     #: record of the sender's newest wrapping key, to which the answer is sealed; empty if it is the one in its identity
     wrap: bytes = b""
+    #: the sender's key for a new secure channel; empty if it wants none
+    share: bytes = b""
 
 
-class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """A value for a request route of one node, with the writer's grants and the envelope of the event."""
 
     schema: bytes
@@ -131,9 +133,10 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     #: as in `Query`
     nonce: bytes = b""
     wrap: bytes = b""
+    share: bytes = b""
 
 
-class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
     """The answer to a request: a document, or the code and text of an error, and the reason of a rejection.
 
     With a `nonce` the request was not executed, and has to be sent again with it.
@@ -146,6 +149,8 @@ class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     nonce: bytes = b""
     #: the sender's grants, if the answer is about routes
     grants: list[bytes] = []
+    #: the sender's key for the secure channel that the request asked for
+    share: bytes = b""
 
     @classmethod
     def refusing(cls, error: MeshfoldError) -> Answer:

@@ -1,6 +1,7 @@
 """Benchmarks: every figure is a ratio to a plain-Python reference measured just before and after it in the same run."""
 
 from meshfold.mesh.bench.growth import GROWTH_FIGURES
+from meshfold.mesh.bench.latency import run_latency
 from meshfold.mesh.bench.local import LOCAL_CASES
 from meshfold.mesh.bench.operators import OPERATOR_CASES
 from meshfold.mesh.bench.peers import with_peers
@@ -20,5 +21,6 @@ __all__ = (
     "reference",
     "run_cases",
     "run_figures",
+    "run_latency",
     "with_peers",
 )

@@ -311,6 +311,7 @@ def bench(
         WIRE_CASES,
         run_cases,
         run_figures,
+        run_latency,
         with_peers,
     )
 
@@ -323,10 +324,13 @@ def bench(
     }.get(what)
     if cases is None:
         raise ConfigError(f"no benchmark {what!r}", fix="local, seal, mesh or all", item=what)
-    beside, missing = with_peers(cases) if peers else (cases, [])
+    beside, missing = with_peers(cases) if peers and what != "mesh" else (cases, [])
     results = run_cases(beside, quick=quick)
     if what in ("local", "all"):
         results += run_figures(GROWTH_FIGURES, quick=quick)
+    if what in ("mesh", "all"):
+        latencies, absent = run_latency(quick=quick, peers=peers)
+        results, missing = results + latencies, missing + absent
     document = {"results": [result.document() for result in results], "missing": missing}
     emit(
         document,

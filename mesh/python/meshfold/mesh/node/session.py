@@ -168,6 +168,7 @@ class Session:
         runtime = self.runtime
         self._payloads.close()
         await self._retained.close()
+        await self.write_client.close()
         await self._resumption.close()
         self.bridges.freeze_uses()
         await self.discovery.close()

@@ -7,13 +7,22 @@ sender may not.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked, MeshfoldError, TooLarge
+from meshfold.core.errors import (
+    FrameRejected,
+    GrantDenied,
+    GrantRevoked,
+    MeshfoldError,
+    TooLarge,
+    TransportClosed,
+    WiringError,
+)
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh.records import Answer, Query, Write, decode, encode
@@ -22,12 +31,18 @@ from meshfold.mesh.rpc.requester import answer_subject
 from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_message, seal_message
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity, OpenedControl
+from meshfold.security.channel import REQUEST, KeyShare, Party
+from msgspec import structs
 
-__all__ = ("RequestListener",)
+__all__ = ("Outcome", "RequestListener")
 
 _log = logging.getLogger("meshfold.mesh")
 
 Request = TypeVar("Request", bound=Query | Write)
+#: The document of an answer, or what returns it later.
+Outcome = dict[str, Any] | Awaitable[dict[str, Any]]
+#: Seals the answer to one request.
+_Seal = Callable[[Answer], bytes]
 
 
 class RequestListener(Generic[Request]):
@@ -38,7 +53,7 @@ class RequestListener(Generic[Request]):
         runtime: Runtime,
         kind: FrameKind,
         record: type[Request],
-        work: Callable[[Identity, Request], Awaitable[dict[str, Any]]],
+        work: Callable[[Identity, Request], Outcome],
         *,
         jobs_max: int,
         jobs_each_max: int,
@@ -57,50 +72,89 @@ class RequestListener(Generic[Request]):
         #: requests that are worked on, by sender
         self._open: Counter[bytes] = Counter()
         self._jobs = BackgroundTasks()
+        self._closed = False
 
     def take(self, message: Message) -> None:
         """Open a message and begin to work on it."""
-        runtime = self._runtime
+        if self._closed:
+            return
         try:
             # Checked before the signature, which costs more. A false sender is detected by that.
-            claimed = Introduced.parse(message.data).sender_tag
-            self._check_limits(claimed)
+            claimed = _header(message.data)[16:24]
+            if self._open:
+                self._check_limits(claimed)
             self._check_inbox(claimed, message.reply)
-            opened = open_message(runtime, message.data, message.subject)
-            if opened.header.kind != self._kind:
-                raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
-            request = decode(opened.body, self._record)
-            if request.wrap:
-                # This node may not know the sender's newest wrapping key, without which the sender cannot open the answer.
-                runtime.directory.take_wrap(opened.sender.tag, request.wrap)
+            if message.data.startswith(REQUEST):
+                self._take_from_channel(claimed, message)
+            else:
+                self._take_from_box(message)
         except FrameRejected as error:
+            runtime = self._runtime
             runtime.refusals.reject(error.reason, message.subject)
             if error.reason == "unwrap" and runtime.wrap_record:
-                self._send_wrap(message.reply)
-            return
-        if not opened.stale or runtime.nonce.proves(request.nonce, runtime.clock.mono_ms()):
-            runtime.add_grants(opened.sender, request.grants)
-            self._begin(opened.sender, self._answer(opened, request, message.reply))
-        else:
-            runtime.refusals.reject(opened.stale, message.subject)
-            nonce = Answer(nonce=runtime.nonce.current(runtime.clock.mono_ms()))
-            self._begin(opened.sender, self._reply(opened, nonce, message.reply))
+                # The sender has used our replaced wrapping key, so it gets the record of the newer one.
+                self._send(message.reply, introduce(runtime.identity, runtime.wrap_record))
 
     def take_if_ours(self, message: Message) -> None:
         """As `take`, on a subject that other nodes subscribe to as well: messages to them are ignored."""
         try:
-            ours = Introduced.parse(message.data).recipient_tag == self._runtime.identity.tag
+            ours = _header(message.data)[8:16] == self._runtime.identity.tag
         except FrameRejected as error:
             self._runtime.refusals.reject(error.reason, message.subject)
             return
         if ours:
             self.take(message)
 
-    def _send_wrap(self, reply: str) -> None:
-        """Tell the sender of a message that our replaced wrapping key cannot open the record of the newer one."""
-        if reply and len(self._jobs) < self._jobs_max:
-            record = introduce(self._runtime.identity, self._runtime.wrap_record)
-            self._jobs.start(self._runtime.transport.publish(reply, record))
+    def _take_from_channel(self, claimed: bytes, message: Message) -> None:
+        runtime, data, now_ms = self._runtime, message.data, self._runtime.clock.mono_ms()
+        channel = runtime.channels.of(data)
+        if channel is None:
+            if not message.reply:
+                raise FrameRejected("tag", "a request on an unknown channel")
+            self._send(message.reply, runtime.channels.reset(runtime.keys, data, now_ms))
+            return
+        sender = runtime.directory.lookup(channel.peer)
+        if sender is None or claimed != channel.peer:
+            raise FrameRejected("member", "a request on the channel of another node")
+        runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
+        request = self._decode(sender, channel.open_request(self._kind, data, message.subject, now_ms))
+        self._begin(sender, request, message.reply, lambda answer: channel.seal_answer(encode(answer), data))
+
+    def _take_from_box(self, message: Message) -> None:
+        runtime, share = self._runtime, b""
+        opened = open_message(runtime, message.data, message.subject)
+        if opened.header.kind != self._kind:
+            raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
+        request = self._decode(opened.sender, opened.body)
+
+        def seal(answer: Answer) -> bytes:
+            body = encode(structs.replace(answer, share=share))
+            return seal_message(runtime, FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
+
+        if opened.stale and not runtime.nonce.proves(request.nonce, runtime.clock.mono_ms()):
+            runtime.refusals.reject(opened.stale, message.subject)
+            self._reply(Answer(nonce=runtime.nonce.current(runtime.clock.mono_ms())), message.reply, seal)
+            return
+        if request.share:
+            share = self._accept_channel(opened, request.share)
+        self._begin(opened.sender, request, message.reply, seal)
+
+    def _decode(self, sender: Identity, body: bytes) -> Request:
+        request = decode(body, self._record)
+        if request.wrap:
+            # This node may not know the sender's newest wrapping key, without which the sender cannot open the answer.
+            self._runtime.directory.take_wrap(sender.tag, request.wrap)
+        return request
+
+    def _accept_channel(self, opened: OpenedControl, theirs: bytes) -> bytes:
+        """Set up the channel that a box asks for, and return our key for it."""
+        runtime, share = self._runtime, KeyShare(self._runtime.clock.mono_ms())
+        asker = Party(opened.sender.node_pub, opened.header.incarnation, theirs)
+        answerer = Party(runtime.identity.node_pub, runtime.graph.incarnation, share.public)
+        runtime.channels.add_incoming(
+            share.agree(runtime.context.cluster, opened.header.suite, asker, answerer)
+        )
+        return share.public
 
     def _check_limits(self, sender: bytes) -> None:
         """Return if one more request of this sender may be worked on.
@@ -120,36 +174,49 @@ class RequestListener(Generic[Request]):
         if reply and not reply.startswith(f"{self._runtime.subjects.inbox(sender)}."):
             raise FrameRejected("address", "the reply subject is outside the sender's inbox")
 
-    def _begin(self, sender: Identity, work: Awaitable[None]) -> None:
-        async def counted() -> None:
+    def _begin(self, sender: Identity, request: Request, reply: str, seal: _Seal) -> None:
+        """Have a request worked on. Only one that has to wait gets a task."""
+        if request.grants:
+            self._runtime.add_grants(sender, request.grants)
+        try:
+            self._check_member(sender)
+            outcome = self._work(sender, request)
+        except Exception as error:  # noqa: BLE001 - a request must not affect anything else
+            self._reply(self._refusal(sender, error), reply, seal)
+            return
+        if isinstance(outcome, dict):
+            self._reply(self._answer(request, outcome), reply, seal)
+            return
+
+        async def finish() -> None:
             try:
-                await work
+                answer = self._answer(request, await outcome)
+            except Exception as error:  # noqa: BLE001 - as above
+                answer = self._refusal(sender, error)
             finally:
                 self._open[sender.tag] -= 1
                 if not self._open[sender.tag]:
                     del self._open[sender.tag]
+            self._reply(answer, reply, seal)
 
         self._open[sender.tag] += 1
-        self._jobs.start(counted())
+        self._jobs.start(finish())
 
-    async def _answer(self, opened: OpenedControl, request: Request, reply: str) -> None:
+    def _answer(self, request: Request, document: dict[str, Any]) -> Answer:
+        if isinstance(request, Query) and request.command in ABOUT_ROUTES:
+            return Answer(document, grants=[grant.raw for grant in self._runtime.grants.values()])
+        return Answer(document)
+
+    def _refusal(self, sender: Identity, error: Exception) -> Answer:
         refusals = self._runtime.refusals
-        try:
-            self._check_member(opened.sender)
-            document = await self._work(opened.sender, request)
-            about_routes = isinstance(request, Query) and request.command in ABOUT_ROUTES
-            grants = [grant.raw for grant in self._runtime.grants.values()] if about_routes else []
-            answer = Answer(document=document, grants=grants)
-        except MeshfoldError as error:
-            answer = Answer.refusing(error)
-            if isinstance(error, GrantDenied):
-                refusals.denied_by_us(error)
-        except Exception as error:  # noqa: BLE001 - a request must not affect anything else
-            # Usually a field of the request has the wrong type.
-            refusals.reject("format", f"a question of {opened.sender.name}")
-            answer = Answer.refusing(FrameRejected("format", f"{type(error).__name__}: {error}"))
-            _log.debug("a question of %s could not be worked on", opened.sender.name, exc_info=error)
-        await self._reply(opened, answer, reply)
+        if isinstance(error, GrantDenied):
+            refusals.denied_by_us(error)
+        if isinstance(error, MeshfoldError):
+            return Answer.refusing(error)
+        # Usually a field of the request has the wrong type.
+        refusals.reject("format", f"a question of {sender.name}")
+        _log.debug("a question of %s could not be worked on", sender.name, exc_info=error)
+        return Answer.refusing(FrameRejected("format", f"{type(error).__name__}: {error}"))
 
     def _check_member(self, sender: Identity) -> None:
         """Return if the sender was not retired.
@@ -165,19 +232,29 @@ class RequestListener(Generic[Request]):
                 route="",
             )
 
-    async def _reply(self, opened: OpenedControl, answer: Answer, reply: str) -> None:
-        if not reply:
-            return
+    def _reply(self, answer: Answer, reply: str, seal: _Seal) -> None:
         try:
-            await self._publish(opened, answer, reply)
+            self._send(reply, seal(answer))
         except TooLarge as error:
-            await self._publish(opened, Answer.refusing(error), reply)
+            self._send(reply, seal(Answer.refusing(error)))
 
-    async def _publish(self, opened: OpenedControl, answer: Answer, reply: str) -> None:
-        subject = answer_subject(opened.header)
-        message = seal_message(self._runtime, FrameKind.ANSWER, opened.sender, encode(answer), subject)
-        await self._runtime.transport.publish(reply, message)
+    def _send(self, reply: str, data: bytes) -> None:
+        try:
+            if reply:
+                self._runtime.transport.send(reply, data)
+        except WiringError:
+            self._runtime.refusals.reject("address", "a reply subject")
+        except TransportClosed:
+            _log.debug("an answer was not sent, because the node is closing")
 
     async def close(self) -> None:
-        """Cancel the requests that are worked on."""
+        """Take no more requests, and cancel those that are worked on."""
+        self._closed = True
+        # Each task begins first, so that its work is cancelled with it.
+        await asyncio.sleep(0)
         await self._jobs.close()
+
+
+def _header(data: bytes) -> bytes:
+    """A request from its header on. That has the tags of recipient and sender at the same place in boxes and on channels."""
+    return data if data.startswith(REQUEST) else Introduced.parse(data).sealed

@@ -1,6 +1,9 @@
 """Sends queries and write requests to single nodes, and opens their answers.
 
-A query is fresh if its stamp is close to the recipient's clock. Where the clocks differ too much, the recipient answers with
+The first request to a node is a signed box, which also sets up a secure channel. Later ones use the channel
+(`meshfold.security.channel`).
+
+A box is fresh if its stamp is close to the recipient's clock. Where the clocks differ too much, the recipient answers with
 a nonce, and the query is sent again with it. An answer is bound to its query.
 
 A recipient that replaced its wrapping key cannot open a message to the old one. It answers with the record of the new key
@@ -9,9 +12,9 @@ A recipient that replaced its wrapping key cannot open a message to the old one.
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
@@ -21,6 +24,8 @@ from meshfold.mesh.rpc.answer_checks import check_answer
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Header, Identity
+from meshfold.security.channel import Channel, KeyShare, Party
+from meshfold.security.channel_table import RESET, open_reset
 from meshfold.security.wrap_record import WRAP_MAGIC
 from msgspec import structs
 
@@ -30,6 +35,9 @@ __all__ = ("Requester", "answer_subject")
 ATTEMPTS_MAX: Final = 8
 #: Nodes whose last nonce is kept.
 NONCES_MAX: Final = 1024
+#: While a request for a channel is this young, other requests to the same node ask for none.
+OFFER_MS: Final = 1_000
+_KINDS: Final = {Query: FrameKind.QUERY, Write: FrameKind.WRITE}
 
 
 class Requester:
@@ -39,6 +47,10 @@ class Requester:
         self._runtime = runtime
         #: the last nonce of each node that needed one, by tag
         self._nonces: OrderedDict[bytes, bytes] = OrderedDict()
+        #: when the unanswered requests for channels were sent, by tag
+        self._offered_ms: dict[bytes, int] = {}
+        #: the grants with which the last write request on a channel succeeded
+        self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
 
     async def ask(
         self, recipient: Identity, command: str, args: dict[str, Any], timeout_s: float
@@ -61,25 +73,83 @@ class Requester:
         :raises MeshfoldError: the error that it answered with, as the same class
         :raises FrameRejected: if the answer is not authentic, or invalid
         """
-        loop = asyncio.get_running_loop()
-        end = loop.time() + timeout_s
-        kind = FrameKind.QUERY if isinstance(record, Query) else FrameKind.WRITE
+        runtime, answer = self._runtime, None
+        now_ms = runtime.clock.mono_ms()
+        channel = runtime.channels.to(recipient.tag, now_ms)
+        if channel is not None and runtime.directory.incarnation(recipient.tag) in (
+            channel.incarnation,
+            None,
+        ):
+            answer = await self._on_channel(channel, recipient, record, subject, timeout_s)
+        if answer is None:
+            end = runtime.loop.time() + timeout_s - (runtime.clock.mono_ms() - now_ms) / 1000
+            answer = await self._offering(recipient, record, subject, end)
+        if answer.error:
+            raise _remote_error(answer)
+        if answer.grants:
+            runtime.add_grants(recipient, answer.grants)
+        return answer.document
+
+    async def _on_channel(
+        self, channel: Channel, recipient: Identity, record: Query | Write, subject: str, timeout_s: float
+    ) -> Answer | None:
+        """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
+        runtime, grants, sent_ms = self._runtime, record.grants, self._runtime.clock.mono_ms()
+        shown = isinstance(record, Write) and self._shown.get(channel) == grants
+        body = encode(structs.replace(record, grants=[] if shown else grants, wrap=runtime.wrap_record))
+        request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
+        try:
+            data = (await runtime.transport.request(subject, request, timeout_s=timeout_s)).data
+        except TransportTimeout:
+            runtime.channels.drop_outgoing(channel)
+            raise
+        if data.startswith(RESET):
+            unused_ms = open_reset(data, request, recipient.node_pub)
+            runtime.channels.drop_outgoing(channel)
+            if unused_ms > runtime.clock.mono_ms() - sent_ms:
+                return None
+            raise TransportTimeout(
+                f"{recipient.name} restarted while a request was under way; it may have been executed before",
+                subject=subject,
+            )
+        runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
+        answer = decode(channel.open_answer(data, request), Answer)
+        if answer.error:
+            self._shown.pop(channel, None)
+        elif not shown and isinstance(record, Write):
+            self._shown[channel] = grants
+        return answer
+
+    async def _offering(self, recipient: Identity, record: Query | Write, subject: str, end: float) -> Answer:
+        """Send a request in a box. It asks for a channel, unless another one has just done so."""
+        now_ms, offered_ms = self._runtime.clock.mono_ms(), self._offered_ms.get(recipient.tag)
+        if offered_ms is not None and now_ms - offered_ms < OFFER_MS:
+            return await self._in_box(recipient, record, subject, end, None)
+        self._offered_ms[recipient.tag] = now_ms
+        try:
+            return await self._in_box(recipient, record, subject, end, KeyShare(now_ms))
+        finally:
+            self._offered_ms.pop(recipient.tag, None)
+
+    async def _in_box(
+        self, recipient: Identity, record: Query | Write, subject: str, end: float, share: KeyShare | None
+    ) -> Answer:
+        runtime, public = self._runtime, b"" if share is None else share.public
         for _ in range(ATTEMPTS_MAX):
             nonce = self._nonces.get(recipient.tag, b"")
-            body = encode(structs.replace(record, nonce=nonce, wrap=self._runtime.wrap_record))
-            request = seal_message(self._runtime, kind, recipient, body, subject)
-            message = await self._runtime.transport.request(
-                subject, request, timeout_s=max(0.0, end - loop.time())
+            body = encode(structs.replace(record, nonce=nonce, wrap=runtime.wrap_record, share=public))
+            request = seal_message(runtime, _KINDS[type(record)], recipient, body, subject)
+            message = await runtime.transport.request(
+                subject, request, timeout_s=max(0.0, end - runtime.loop.time())
             )
             reply = Introduced.parse(message.data)
             # In both cases below the recipient has done nothing yet.
             if reply.sealed.startswith(WRAP_MAGIC):
                 self._take_wrap(reply, recipient)
                 continue
-            answer = self._open_answer(message.data, recipient, request)
+            answer = self._open_answer(message.data, recipient, request, share)
             if not answer.nonce:
-                self._runtime.add_grants(recipient, answer.grants)
-                return answer.document
+                return answer
             self._nonces[recipient.tag] = answer.nonce
             if len(self._nonces) > NONCES_MAX:
                 self._nonces.popitem(last=False)
@@ -95,14 +165,17 @@ class Requester:
         if directory.lookup(tag) == before:
             raise FrameRejected("unwrap", "it cannot open the message, and announces no newer wrapping key")
 
-    def _open_answer(self, data: bytes, expected: Identity, request: bytes) -> Answer:
+    def _open_answer(self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None) -> Answer:
         subject = answer_subject(Header.parse(Introduced.parse(request).sealed))
         opened = open_message(self._runtime, data, subject)
         if opened.sender.tag != expected.tag:
             raise FrameRejected("role", "another node answered")
         answer = decode(opened.body, Answer)
-        if answer.error:
-            raise _remote_error(answer)
+        if share is not None and answer.share and not answer.nonce:
+            runtime, header = self._runtime, opened.header
+            asker = Party(runtime.identity.node_pub, runtime.graph.incarnation, share.public)
+            answerer = Party(opened.sender.node_pub, header.incarnation, answer.share)
+            runtime.channels.add_outgoing(share.agree(runtime.context.cluster, header.suite, asker, answerer))
         return answer
 
 

@@ -39,11 +39,6 @@ class Introduced:
         return cls(bytes(data[2 : 2 + size]), bytes(data[2 + size :]))
 
     @property
-    def recipient_tag(self) -> bytes:
-        """The tag of the node that the box names as its recipient."""
-        return self.sealed[8:16]
-
-    @property
     def sender_tag(self) -> bytes:
         """The tag of the node that the box names as its sender. Only opening the box proves it."""
         return self.sealed[16:24]

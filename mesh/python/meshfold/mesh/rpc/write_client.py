@@ -7,16 +7,15 @@ from base64 import b64decode
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeVar
-from weakref import WeakValueDictionary
 
 from meshfold.consensus import Token
 from meshfold.core import Address, Event, Route
+from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import ConfigError, FrameRejected, TooLarge, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from msgspec import structs
@@ -25,6 +24,8 @@ __all__ = ("WriteAnswer", "WriteClient", "check_request_route")
 
 #: The part of the timeout that the owner may use. The rest is for the transport.
 OWNER_SHARE: Final = 0.8
+#: Seconds between two looks for an owner.
+LOOK_S: Final = 0.02
 
 T = TypeVar("T")
 State = Literal["taken", "acknowledged", "refused", "reported"]
@@ -78,8 +79,9 @@ class WriteClient:
         self._requester = requester
         self._write_servers = write_servers
         self._seek_owner = seek_owner
-        #: by address; held while a request looks for the owner, so that none overtakes another
-        self._looking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        #: the requests that wait for an owner, in their order, by address and name of the owner
+        self._waiting: dict[tuple[str, str | None], list[asyncio.Future[list[Identity]]]] = {}
+        self._searches = BackgroundTasks()
 
     async def request(
         self,
@@ -119,62 +121,68 @@ class WriteClient:
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
         )
-        loop = asyncio.get_running_loop()
-        end = loop.time() + timeout_s
         runtime, server = self._runtime, self._write_servers.get(r.address)
         if server is not None and not server.closed and node in (None, runtime.identity.name):
-            return _read(r, await server.take(runtime.identity, write), runtime.identity)
+            outcome = server.take(runtime.identity, write)
+            return _read(r, outcome if isinstance(outcome, dict) else await outcome, runtime.identity)
         runtime.require(Action.WRITE_REQUEST, r)
-        owner = await self._owner_in_order(r, node, end)
-        # Finding the owner used some of the time, and new grants may have arrived meanwhile.
-        left_s = max(0.0, end - loop.time())
-        grants = [grant.raw for grant in runtime.grants.values()]
-        write = structs.replace(write, wait_s=left_s * OWNER_SHARE, grants=grants)
+        self._seek_owner(r.addr)
+        owners = self._owners(r, node)
+        if not owners or (r.address, node) in self._waiting or not runtime.login_current.is_set():
+            end = runtime.loop.time() + timeout_s
+            owners = await self._wait_for_owners(r, node, end)
+            # Finding the owner used some of the time, and new grants may have arrived meanwhile.
+            timeout_s = max(0.0, end - runtime.loop.time())
+            grants = [grant.raw for grant in runtime.grants.values()]
+            write = structs.replace(write, wait_s=timeout_s * OWNER_SHARE, grants=grants)
+        if len(owners) > 1:
+            raise ConfigError(
+                f"{', '.join(sorted(owner.name for owner in owners))} all answer for {r.text}",
+                fix="say which: node=",
+                item=r.text,
+            )
         subject = runtime.subjects.route("w", r.addr)
-        return _read(r, await self._requester.send(owner, write, subject, left_s), owner)
+        return _read(r, await self._requester.send(owners[0], write, subject, timeout_s), owners[0])
 
-    async def _owner_in_order(self, r: Route[Any], node: str | None, end: float) -> Identity:
-        """Return the owner, after all earlier requests for the route have found it."""
-        looking = self._looking.setdefault(r.address, asyncio.Lock())
+    async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
+        """Return the owners, after all earlier requests for the route have got them."""
+        if (r.address, node) not in self._waiting:
+            self._searches.start(self._search(r, node))
+        found: asyncio.Future[list[Identity]] = self._runtime.loop.create_future()
+        self._waiting.setdefault((r.address, node), []).append(found)
         try:
             async with asyncio.timeout_at(end):
-                await looking.acquire()
+                return await found
         except TimeoutError:
             raise _no_owner(r, node) from None
-        try:
-            await self._runtime.wait_for_login()
-            return await self._find_owner(r, node, end)
-        finally:
-            looking.release()
 
-    async def _find_owner(self, r: Route[Any], node: str | None, end: float) -> Identity:
-        """Return the one living node that shares the route and may own it."""
-        self._seek_owner(r.addr)
-        while True:
-            found = [owner for owner in self._owners(r) if node in (None, owner.name)]
-            if len(found) == 1:
-                return found[0]
-            if found:
-                raise ConfigError(
-                    f"{', '.join(sorted(owner.name for owner in found))} all answer for {r.text}",
-                    fix="say which: node=",
-                    item=r.text,
-                )
-            if asyncio.get_running_loop().time() > end:
-                raise _no_owner(r, node)
-            await asyncio.sleep(HEARTBEAT_S / 10)
+    async def _search(self, r: Route[Any], node: str | None) -> None:
+        """Look for the owners while requests wait for them."""
+        waiting = self._waiting[r.address, node]
+        await self._runtime.wait_for_login()
+        while waiting:
+            owners = self._owners(r, node)
+            for found in waiting:
+                if owners and not found.done():
+                    found.set_result(owners)
+            waiting[:] = [found for found in waiting if not found.done()]
+            # Until these requests have been sent, new ones queue up behind them.
+            await asyncio.sleep(0 if owners else LOOK_S)
+        del self._waiting[r.address, node]
 
-    def _owners(self, r: Route[Any]) -> list[Identity]:
+    def _owners(self, r: Route[Any], node: str | None = None) -> list[Identity]:
+        """The living nodes that share the route and may own it; with `node` only the one of that name."""
         directory, book = self._runtime.directory, self._runtime.book
-        owners = []
-        for tag in directory.tags():
-            heartbeat, identity = directory.last(tag), directory.lookup(tag)
-            if heartbeat is None or identity is None or not directory.alive(tag):
-                continue
-            shared = any(checkpoint.address == r.address for checkpoint in heartbeat.routes)
-            if shared and book.decide(tag, Action.OWN, r.addr).allowed:
-                owners.append(identity)
-        return owners
+        return [
+            owner
+            for tag in directory.owners(r.address)
+            if (owner := directory.lookup(tag)) is not None and node in (None, owner.name)
+            if book.decide(tag, Action.OWN, r.addr).allowed
+        ]
+
+    async def close(self) -> None:
+        """Stop looking for owners."""
+        await self._searches.close()
 
 
 def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:

@@ -3,7 +3,10 @@
 An accepted request becomes an event of the owner's request route, like a local one. The answer has the device's
 acknowledgement; if there is none in time, the first report that the request caused; else only that it was taken.
 
-Invariants: signature, grant, budget and fence are checked for every request; requests of one writer are accepted in the order
+A request is published in a thread, because the device may block. Handing it over takes longer than a quick device does. So
+after many quick requests they are published in the event loop, until they become slow.
+
+Invariants: sender, grant, budget and fence are checked for every request; requests of one writer are accepted in the order
 in which they were sent; a refused request changes nothing.
 """
 
@@ -11,9 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from base64 import b64encode
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Generator
+from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 from meshfold.consensus import Fence, Token
@@ -28,7 +31,8 @@ from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Subscribed
 from meshfold.mesh.broker.jwt import RESPONSE_S
 from meshfold.mesh.records import Write
-from meshfold.mesh.rpc.request_listener import RequestListener
+from meshfold.mesh.rpc.device_replies import DeviceReplies
+from meshfold.mesh.rpc.request_listener import Outcome, RequestListener
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from meshfold.security.leadership import check_leadership
@@ -40,8 +44,12 @@ WRITES_MAX: Final = 256
 WRITES_EACH_MAX: Final = 64
 #: The longest wait for the device. The answer must leave before the server stops to let it through.
 WAIT_S_MAX: Final = RESPONSE_S - 10.0
-#: Device events kept for one request.
-REPLIES_MAX: Final = 1024
+#: Requests are published in the event loop while the score of the route is at least `QUICK_MIN`. A request that takes less than
+#: `QUICK_S` adds 1, up to twice that score. Another one costs `PENALTY`, and one above `SLOW_S` the whole score.
+QUICK_MIN: Final = 32
+QUICK_S: Final = 0.0005
+PENALTY: Final = 4
+SLOW_S: Final = 0.05
 
 
 class _Leader(NamedTuple):
@@ -63,6 +71,8 @@ class WriteServer:
         self._taken = 0
         self._refused: Counter[str] = Counter()
         self._publishing = asyncio.Lock()
+        self._quick = 0
+        self._device = DeviceReplies(runtime.graph, route, runtime.loop)
         self._listener = RequestListener(
             runtime,
             FrameKind.WRITE,
@@ -87,8 +97,8 @@ class WriteServer:
         subject = self._runtime.subjects.route_any_site("w", self._route.addr)
         self._subscription = await self._runtime.transport.subscribe(subject, self._listener.take_if_ours)
 
-    async def take(self, writer: Identity, write: Write) -> dict[str, Any]:
-        """Publish the value on the local route and return the answer's document.
+    def take(self, writer: Identity, write: Write) -> Outcome:
+        """Publish the value on the local route and return the answer's document, or what must be awaited for it.
 
         :raises GrantDenied: if the writer holds no WRITE_REQUEST on the route
         :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that the writer did not win
@@ -96,18 +106,40 @@ class WriteServer:
         :raises Fenced: if the route has a fence, and a higher token was seen, or the request has none
         :raises WouldBlock: if there is no credit for the event
         """
+        device = self._device
+        # A fence waits for its disk, and for other processes.
+        if self._quick < QUICK_MIN or device.queued or self._fence is not None or write.token:
+            device.queued += 1
+            return self._take_in_turn(writer, write)
         try:
-            with self._device_events() as device:
-                async with self._publishing:
-                    self._check_grant(writer, write)
-                    self._check_leadership(writer, write)
-                    event = await asyncio.to_thread(self._publish, write)
-                self._taken += 1
-                await device.wait_for(event.id, min(write.wait_s, WAIT_S_MAX))
+            self._check_grant(writer, write)
+            device.expect()
+            event = self._publish(write).id
         except MeshfoldError as error:
             self._refused[error.code] += 1
             raise
-        return {"write": event.id, **device.outcome(event.id)}
+        self._taken += 1
+        return device.outcome(event) or device.wait(event, min(write.wait_s, WAIT_S_MAX))
+
+    async def _take_in_turn(self, writer: Identity, write: Write) -> dict[str, Any]:
+        device = self._device
+        try:
+            async with self._publishing:
+                self._check_grant(writer, write)
+                self._check_leadership(writer, write)
+                device.expect()
+                if self._quick >= QUICK_MIN and self._fence is None:
+                    # It only waited for its turn. Without this the queue of a busy route would never end.
+                    event = self._publish_fenced(write).id
+                else:
+                    event = (await asyncio.to_thread(self._publish_fenced, write)).id
+        except MeshfoldError as error:
+            self._refused[error.code] += 1
+            raise
+        finally:
+            device.queued -= 1
+        self._taken += 1
+        return device.outcome(event) or await device.wait(event, min(write.wait_s, WAIT_S_MAX))
 
     def _check_grant(self, writer: Identity, write: Write) -> None:
         runtime = self._runtime
@@ -133,8 +165,13 @@ class WriteServer:
             check_leadership(write.proof, self._runtime.voters, writer.tag, token.election, token.number)
             self._leader = claimed
 
-    def _publish(self, write: Write) -> Event[Any]:
+    def _publish_fenced(self, write: Write) -> Event[Any]:
         with self._fenced(write.token):
+            return self._publish(write)
+
+    def _publish(self, write: Write) -> Event[Any]:
+        begun_s = perf_counter()
+        try:
             return self._graph.try_publish(
                 self._route,
                 self._route.schema.decode(write.value),
@@ -143,6 +180,12 @@ class WriteServer:
                 correlation=write.correlation,
                 parents=write.parents,
             )
+        finally:
+            took_s = perf_counter() - begun_s
+            if took_s < QUICK_S:
+                self._quick = min(self._quick + 1, 2 * QUICK_MIN)
+            else:
+                self._quick = max(0, self._quick - PENALTY) if took_s < SLOW_S else 0
 
     @contextlib.contextmanager
     def _fenced(self, text: str) -> Generator[None]:
@@ -164,20 +207,6 @@ class WriteServer:
         with self._fence.hold(Token.parse(text)):
             yield
 
-    @contextlib.contextmanager
-    def _device_events(self) -> Generator[_DeviceEvents]:
-        """Collect the acknowledgements and reports of the route's binding."""
-        device = _DeviceEvents(asyncio.get_running_loop(), self._route.schema.id)
-        with contextlib.ExitStack() as stack:
-            for shadow in self._graph.writes.shadows():
-                if shadow.binding.request == self._route:
-                    device.bound = True
-                    for r in (shadow.binding.ack, shadow.binding.reported):
-                        if r is not None:
-                            note = device.on_ack if r is shadow.binding.ack else device.on_report
-                            stack.enter_context(self._graph.observe(r, note, replay_latest=False))
-            yield device
-
     async def close(self) -> None:
         """Accept no more requests. Idempotent."""
         self.closed = True
@@ -185,56 +214,4 @@ class WriteServer:
             subscription, self._subscription = self._subscription, None
             await subscription.close()
         await self._listener.close()
-
-
-class _DeviceEvent(NamedTuple):
-    parents: tuple[str, ...]
-    state: str
-    value: bytes | None
-
-
-class _DeviceEvents:
-    """What a device published while one request was worked on. The observers run in the publisher's thread."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, schema: bytes) -> None:
-        #: whether a device is bound to the route at all
-        self.bound = False
-        self._schema = schema
-        self._loop = loop
-        self._events: deque[_DeviceEvent] = deque(maxlen=REPLIES_MAX)
-        self._more = asyncio.Event()
-
-    def on_ack(self, event: Event[bool]) -> None:
-        """Note an acknowledgement."""
-        self._note(event, "acknowledged" if event.value else "refused")
-
-    def on_report(self, event: Event[Any]) -> None:
-        """Note a report."""
-        self._note(event, "reported")
-
-    def _note(self, event: Event[Any], state: str) -> None:
-        # A device may report another quantity than it is asked for, such as a position for a speed.
-        comparable = state == "reported" and event.route.schema.id == self._schema
-        value = event.payload if comparable else None
-        self._events.append(_DeviceEvent(tuple(event.parents), state, value))
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._more.set)
-
-    async def wait_for(self, write: str, wait_s: float) -> None:
-        """Wait until the device published something because of this write, or for `wait_s`."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s if self.bound else 0):
-                while not self._caused_by(write):
-                    self._more.clear()
-                    await self._more.wait()
-
-    def outcome(self, write: str) -> dict[str, str]:
-        """Return `state`: of an acknowledgement, else of a report, else `taken`; and the reported `value` in base64, if any."""
-        events = self._caused_by(write)
-        states = [event.state for event in events]
-        first = next((state for state in states if state != "reported"), states[0] if states else "taken")
-        values = [event.value for event in events if event.value is not None]
-        return {"state": first} | ({"value": b64encode(values[-1]).decode()} if values else {})
-
-    def _caused_by(self, write: str) -> list[_DeviceEvent]:
-        return [event for event in list(self._events) if write in event.parents]
+        self._device.close()

@@ -132,9 +132,12 @@ class PolicySync:
             self._apply(runtime.policy.record)
             self.refresh_needed.set()
         self.pending.expire(now_ms)
+        runtime.channels.expire(now_ms)
         if self._old_wrap_ends_ms is not None and now_ms >= self._old_wrap_ends_ms:
             self._old_wrap_ends_ms = None
             runtime.keys.drop_old_wrap()
+            # Channels from before may have carried values of the shredded epoch.
+            runtime.channels.expire(now_ms, int(WRAP_OVERLAP_S * 1000))
 
     def _on_packet(self, message: Message) -> None:
         try:

@@ -39,6 +39,7 @@ from meshfold.security import (
     Sealer,
     StartRecord,
 )
+from meshfold.security.channel_table import ChannelTable
 
 __all__ = ("Runtime", "create_runtime")
 
@@ -85,6 +86,7 @@ class Runtime:
     opener: Opener
     #: proves that a query is fresh where its stamp cannot
     nonce: FreshnessNonce
+    channels: ChannelTable
 
     # What it records.
     recorder: Recorder
@@ -222,6 +224,7 @@ def create_runtime(
         sealer=Sealer(keys, cluster, graph.incarnation, keyring),
         opener=Opener(keyring, keys, cluster, directory.lookup, book, clock.physical, policy),
         nonce=FreshnessNonce(),
+        channels=ChannelTable(clock.mono_ms()),
         recorder=recorder,
         audit=audit,
         refusals=refusals,

@@ -1,0 +1,76 @@
+"""Heartbeats that carry only changes say the same as whole ones, also when some are lost or forged."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from lying import checkpoint
+from meshfold.core import Schema, route
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.heartbeat_stream import PULSE, SIGN_MS, StreamReader, StreamWriter
+from meshfold.mesh.records import Heartbeat
+from meshfold.security import CLOCK_MS_MAX
+from msgspec import structs
+from waiting import WAIT_S, until
+
+ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in range(3)]
+
+
+def heartbeat(counter: int, *counts: int) -> Heartbeat:
+    """With so many events on each route."""
+    routes = [checkpoint(r, published=count) for r, count in zip(ROUTES, counts, strict=False)]
+    return Heartbeat("edge", [b"grant"], 1, counter, {}, routes, ["d x"])
+
+
+@given(st.lists(st.tuples(st.sampled_from([(0, 0), (0, 1), (1, 1), (0, 0, 0)]), st.booleans())))
+def test_a_reader_has_the_whole_heartbeat_or_knows_that_it_has_not(
+    steps: list[tuple[tuple[int, ...], bool]],
+) -> None:
+    writer, reader, missed = StreamWriter(), StreamReader(heartbeat(0), 0), False
+    for counter, (counts, lost) in enumerate(steps, 1):
+        short = writer.shorten(heartbeat(counter, *counts), 0, 0)
+        if lost:
+            missed |= not isinstance(short, bytes)
+            continue
+        if not isinstance(short, bytes) and not short.base:
+            reader, missed = StreamReader(short, 0), False
+        else:
+            follows = (
+                reader.take_pulse(short, 0) if isinstance(short, bytes) else reader.take_changes(short, 0)
+            )
+            assert follows != missed
+        assert missed or structs.replace(reader.heartbeat, anchor=b"") == heartbeat(counter, *counts)
+
+
+def test_a_broker_cannot_keep_a_node_alive_and_changes_cannot_add_a_route() -> None:
+    writer = StreamWriter()
+    whole, pulse, changes, renewed = (
+        writer.shorten(heartbeat(counter, 0, count), now_ms, 0)
+        for counter, (count, now_ms) in enumerate([(0, 0), (0, 0), (1, 0), (1, SIGN_MS)])
+    )
+    assert isinstance(whole, Heartbeat) and isinstance(pulse, bytes)
+    assert isinstance(changes, Heartbeat) and (len(changes.routes), changes.grants) == (1, [])
+    assert isinstance(renewed, Heartbeat) and not renewed.routes
+    reader = StreamReader(whole, 0)
+    assert not reader.take_pulse(PULSE + bytes(32), 0)
+    assert not reader.take_pulse(pulse, CLOCK_MS_MAX + 1)
+    assert [reader.take_pulse(pulse, 0) for _ in range(2)] == [True, False]
+    with pytest.raises(FrameRejected):
+        reader.take_changes(structs.replace(changes, routes=[checkpoint(ROUTES[2])]), 0)
+
+
+async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        async with mesh.node("hub"):
+            edge = await stack.enter_async_context(mesh.node("edge"))
+            await edge.share(ROUTES[0]).ready(WAIT_S)
+        async with mesh.node("hub") as hub:
+            directory = hub.session.runtime.directory
+            await until(lambda: directory.owners(ROUTES[0].address))
+            hub.session.heartbeat_receiver._followed.clear()
+            directory.forget(bytes.fromhex(edge.id))
+            await until(lambda: directory.owners(ROUTES[0].address))

@@ -1,0 +1,72 @@
+"""Requests on secure channels between real nodes: rotation, restarts, and a broker that shows a request twice."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+import pytest
+from meshfold.core.errors import TransportTimeout
+from meshfold.core.ports import Message
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.rpc.write_server import QUICK_MIN
+from meshfold.security.channel import REQUEST
+from meshfold.security.channel_table import ChannelTable
+from test_write_requests import LAMP, writing
+from waiting import WAIT_S
+
+
+async def test_a_request_runs_once_whatever_becomes_of_its_channel(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with writing(mesh) as (edge, panel, shadow):
+        shadow.device(lambda value: value)
+        owner, request = edge.session.runtime, panel.session.runtime.transport.request
+        ways: list[str] = []
+        twice = False
+
+        async def broker(subject: str, data: bytes, *, timeout_s: float) -> Message:
+            if ".w." in subject:
+                ways.append("channel" if data.startswith(REQUEST) else "box")
+                if twice:
+                    await request(subject, data, timeout_s=timeout_s)
+                    owner.channels = ChannelTable(owner.clock.mono_ms())
+            return await request(subject, data, timeout_s=timeout_s)
+
+        async def write() -> list[str]:
+            ways.clear()
+            assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).value == 0.5
+            return list(ways)
+
+        monkeypatch.setattr(panel.transport, "request", broker)
+        assert [await write(), await write()] == [["box"], ["channel"]]
+        with monkeypatch.context() as old:
+            old.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
+            assert await write() == ["box"]
+        # The owner lost its channels long before the request, so it is sent again.
+        owner.channels = ChannelTable(owner.clock.mono_ms() - int(WAIT_S * 1000))
+        assert [await write(), await write()] == [["channel", "box"], ["channel"]]
+        twice = True
+        with pytest.raises(TransportTimeout, match="may have been executed"):
+            await write()
+        assert edge.graph.flow.published(LAMP.request) == 6
+
+
+async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    passed_s, in_loop = [0.0], list[bool]()
+    monkeypatch.setattr("meshfold.mesh.rpc.write_server.perf_counter", lambda: sum(passed_s))
+
+    def device(takes_s: float) -> float:
+        passed_s.append(takes_s)
+        in_loop.append(threading.current_thread() is threading.main_thread())
+        return takes_s
+
+    async with writing(mesh) as (_, panel, shadow):
+        shadow.device(device)
+        values = [number * 1e-9 for number in range(QUICK_MIN + 1)]
+        await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in values))
+        await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in (1.0, 2.0, 0.0)))
+        assert passed_s[1:] == [*values, 1.0, 2.0, 0.0]
+        assert in_loop == [False] * QUICK_MIN + [True, True, False, False]

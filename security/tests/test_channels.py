@@ -1,0 +1,117 @@
+"""Secure channels and hash chains against a broker that replays, alters, delays and misdirects."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from meshfold.core.errors import FrameRejected
+from meshfold.security import CLOCK_MS_MAX, NodeKeys
+from meshfold.security.channel import Channel, KeyShare, Party
+from meshfold.security.channel_table import ACCEPT_MS, CHANNELS_EACH_MAX, ROTATE_MS, ChannelTable, open_reset
+from meshfold.security.hash_chain import LINKS_MAX, HashChain, steps_between
+from meshfold.security.replay import WINDOW
+
+CLUSTER = bytes(16)
+ASKER, ANSWERER = NodeKeys.generate(), NodeKeys.generate()
+
+
+def pair(suite: int = 1, side: int = 0, **believed: bytes) -> tuple[Channel, Channel]:
+    """Both sides of a channel. The answerer may believe something else about one party."""
+    one, two = KeyShare(0), KeyShare(0)
+    parties = [Party(ASKER.node_pub, b"1" * 8, one.public), Party(ANSWERER.node_pub, b"2" * 8, two.public)]
+    asker = one.agree(CLUSTER, suite, *parties)
+    parties[side] = parties[side]._replace(**believed)
+    return asker, two.agree(CLUSTER, suite, *parties)
+
+
+def outcome(channel: Channel, request: bytes, subject: str = "s", now_ms: int = 1) -> bytes | str:
+    """The body, or the reason of the refusal."""
+    try:
+        return channel.open_request(7, request, subject, now_ms)
+    except FrameRejected as error:
+        return error.reason
+
+
+@pytest.mark.parametrize("suite", [1, 2])
+def test_only_the_unchanged_request_opens_and_only_its_own_answer(suite: int) -> None:
+    asker, answerer = pair(suite)
+    request, other = (asker.seal_request(7, b"secret", "s", 0) for _ in range(2))
+    assert b"secret" not in request
+    for at in range(len(request)):
+        assert isinstance(outcome(answerer, request[:at] + bytes([request[at] ^ 1]) + request[at + 1 :]), str)
+        assert isinstance(outcome(answerer, request[:at]), str)
+    assert outcome(answerer, request, "elsewhere") == outcome(asker, request) == "tag"
+    assert outcome(answerer, request, now_ms=CLOCK_MS_MAX + 1) == "age"
+    assert outcome(answerer, request) == b"secret"
+    answer = answerer.seal_answer(b"done", request)
+    assert asker.open_answer(answer, request) == b"done"
+    for wrong in (answerer.seal_answer(b"done", other), request, *(answer[:at] for at in range(len(answer)))):
+        with pytest.raises(FrameRejected):
+            asker.open_answer(wrong, request)
+
+
+@pytest.mark.parametrize("side", [0, 1])
+@pytest.mark.parametrize("believed", [{"incarnation": b"3" * 8}, {"node_pub": b"x" * 32}])
+def test_the_keys_are_bound_to_both_identities_and_incarnations(
+    side: int, believed: dict[str, bytes]
+) -> None:
+    asker, answerer = pair(1, side, **believed)
+    assert outcome(answerer, asker.seal_request(7, b"", "s", 0)) == "tag"
+
+
+@pytest.mark.parametrize("share", [bytes(32), b"short"])
+def test_a_weak_share_is_refused(share: bytes) -> None:
+    with pytest.raises(FrameRejected, match="X25519"):
+        pair(1, 0, share=share)
+
+
+@given(st.lists(st.sampled_from([0, 1, 2, WINDOW - 1, WINDOW, WINDOW + 1, 2**62])))
+def test_a_request_is_accepted_once_in_any_order_within_the_window(order: list[int]) -> None:
+    asker, answerer = pair()
+    accepted: set[int] = set()
+    for number in order:
+        asker._sent = number
+        new = number not in accepted and max(accepted, default=0) - number < WINDOW
+        assert outcome(answerer, asker.seal_request(7, b"", "s", 0)) == (b"" if new else "replay")
+        accepted.add(number)
+
+
+def test_a_channel_is_replaced_before_it_ends_and_a_reset_says_when_it_was_used() -> None:
+    (asker, answerer), table = pair(), ChannelTable(0)
+    table.add_outgoing(asker)
+    table.add_incoming(answerer)
+    request = asker.seal_request(7, b"", "s", 500)
+    assert outcome(answerer, request, now_ms=500) == b""
+    table.expire(ROTATE_MS)
+    assert (table.to(ANSWERER.tag, ROTATE_MS - 1), table.to(ANSWERER.tag, ROTATE_MS)) == (asker, None)
+    assert table.of(request) is answerer
+    table.expire(ACCEPT_MS)
+    assert table.of(request) is None
+    reset = table.reset(ANSWERER, request, ACCEPT_MS)
+    assert open_reset(reset, request, ANSWERER.node_pub) == ACCEPT_MS - 500
+    for wrong in (
+        table.reset(ASKER, request, ACCEPT_MS),
+        table.reset(ANSWERER, b"other", ACCEPT_MS),
+        reset[:5],
+    ):
+        with pytest.raises(FrameRejected):
+            open_reset(wrong, request, ANSWERER.node_pub)
+
+
+def test_one_node_cannot_fill_the_table() -> None:
+    table, pairs = ChannelTable(0), [pair() for _ in range(2 * CHANNELS_EACH_MAX)]
+    for _, answerer in pairs:
+        table.add_incoming(answerer)
+    assert (
+        sum(table.of(asker.seal_request(7, b"", "s", 0)) is not None for asker, _ in pairs)
+        == CHANNELS_EACH_MAX
+    )
+
+
+def test_only_later_links_of_the_same_chain_count() -> None:
+    chain = HashChain()
+    links = [chain.reveal() for _ in range(LINKS_MAX)]
+    assert [steps_between(chain.anchor, link) for link in links] == list(range(1, LINKS_MAX + 1))
+    for wrong in (links[5], links[4], chain.anchor, HashChain().reveal(), b""):
+        assert steps_between(links[5], wrong) is None
