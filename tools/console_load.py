@@ -18,6 +18,11 @@ from meshfold.mesh.local import LocalMesh
 from screenshots import WAIT_MS, chromium, visit
 
 
+def say(step: str) -> None:
+    """Print the progress."""
+    sys.stderr.write(f"{time.strftime('%X')} {step}\n")
+
+
 async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, count: int, routes: int) -> None:
     """Start nodes that form a tree. Each route has one event and one reader."""
     names = ["hub", *(f"node-{number:02}" for number in range(1, count))]
@@ -37,7 +42,9 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]
     os.environ["MESHFOLD_CONTEXTS"] = str(folder / "contexts")
     async with contextlib.AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()
+        say("starting the nodes")
         await fill(stack, stack.enter_context(LocalMesh(folder / "state")), options.nodes, options.routes)
+        say("starting the console")
         ui = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "meshfold.mesh", "ui", "--json", stdout=asyncio.subprocess.PIPE
         )
@@ -45,7 +52,9 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]
         stack.callback(ui.terminate)
         assert ui.stdout is not None
         await visit(page, json.loads(await ui.stdout.readline())["url"])
+        say("waiting for all routes")
         await page.get_by_text(f"{options.routes:,}", exact=True).first.wait_for(timeout=WAIT_MS)
+        say("measuring")
         # The page parses one JSON line for each update.
         await page.evaluate(
             "window.updates = 0; const parse = JSON.parse; JSON.parse = (text) => (updates++, parse(text)); 0"
