@@ -106,6 +106,8 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
             guest.graph.publish(notes, text, key=text)
             await expect(page.locator("main")).to_contain_text(text)
         assert await page.locator("main img").count() == 0
+        await visit(page, f"{base}#/why/{guest.graph.latest(notes).id}")
+        await expect(page.locator("tr:has(.span)").first).to_contain_text("guest")
     await visit(page, f"{base}#/access/guest")
     page.once("dialog", lambda dialog: dialog.accept())
     await page.get_by_role("button", name="Revoke").first.click()

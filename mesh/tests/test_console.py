@@ -140,6 +140,24 @@ async def test_the_answers_of_a_node_that_left_are_removed(mesh: LocalMesh) -> N
         assert "status/job" not in seen and "job" not in str(seen["mesh"]["problems"])
 
 
+@pytest.mark.slow
+async def test_nodes_stay_on_the_page_while_no_voter_answers(mesh: LocalMesh) -> None:
+    async with contextlib.AsyncExitStack() as voter:
+        await voter.enter_async_context(mesh.node("hub"))
+        async with (
+            mesh.node("edge"),
+            console(mesh, "operator") as (client, node, _),
+            feed(client, "mesh") as survey,
+        ):
+            await survey(lambda found: {"mesh", "status/edge"} <= found.keys())
+            await voter.aclose()
+            await survey(lambda found: "hub" in found["mesh"]["silent"])
+            # The survey has asked before us, so it has given up when we have.
+            asking = asyncio.create_task(node.session.discovery.everyone())
+            seen = await survey(lambda _: asking.done())
+            assert not asking.result().complete and seen["mesh"]["nodes"] == ["edge", "hub"]
+
+
 @pytest.mark.parametrize("address", ["0.0.0.0:0", "[::]:0", "7400", "127.0.0.1:x", "127.0.0.1:70000"])
 def test_the_console_listens_only_on_loopback(address: str) -> None:
     with pytest.raises(ConfigError):

@@ -40,6 +40,8 @@ class Everyone(NamedTuple):
     living: list[Identity]
     #: names of those that are not heard any more, and did not close
     silent: list[str]
+    #: False if no voter answered, so that members may be missing
+    complete: bool = True
 
 
 class Discovery:
@@ -187,7 +189,7 @@ class Discovery:
             try:
                 page = await self._ask_alive({"after": after})
             except (TransportTimeout, TransportClosed):
-                return Everyone(directory.present(), [])
+                return Everyone(directory.present(), [], complete=False)
             members += [directory.admit(bytes.fromhex(raw)) for raw in page["members"]]
             after = page["next"]
             if not after:

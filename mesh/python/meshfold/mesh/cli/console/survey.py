@@ -85,8 +85,12 @@ class Survey:
 
     async def _list_members(self) -> None:
         everyone, voters = await self._discovery.everyone(), self._runtime.voters
-        self._keep_members({one.name: one for one in (*voters, *everyone.living)})
-        self._silent = list(everyone.silent)
+        members = {one.name: one for one in (*voters, *everyone.living)}
+        if everyone.complete:
+            self._keep_members(members)
+            self._silent = list(everyone.silent)
+        else:
+            self._members |= members
         for name in self._members:
             for command in PERIODS:
                 if (command, name) not in self._asked:
