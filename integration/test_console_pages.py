@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from meshfold.core import Schema, route
+from meshfold.mesh import Node
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.console.server import serve
+from meshfold.mesh.telemetry import TelemetrySettings
 from playwright.async_api import Browser, Page, expect
 from sample_plant import Plant, celsius, running_plant
 from screenshots import CHROMIUM, WAIT_MS, chromium, visit
@@ -99,7 +101,7 @@ async def test_the_keyboard_leads_from_the_map_to_the_causes_of_a_value(page: Pa
 
 async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page: Page, plant: Plant) -> None:
     notes, base = route("guest", "log", "notes", schema=Schema.str()), page.url.partition("#")[0]
-    async with plant.mesh.node("guest") as guest:
+    async with Node("guest", plant.mesh.context, telemetry=TelemetrySettings(on=True)) as guest:
         await guest.share(notes).ready(60)
         await visit(page, f"{base}#/route/{notes.text}")
         for text in ("<img src=x onerror=alert(1)>", "second"):

@@ -6,6 +6,7 @@ import { Card, Head, Table, badge, note, routeLink, unanswered, waiting } from "
 
 const CAUSES_OPEN = 4;
 const FORGOTTEN = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`.";
+const NO_SPANS = "No node has spans of this event. Nodes record them if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, and keep only recent samples.";
 const complete = (event) => event.known && event.causes.every(complete);
 
 function cause(event) {
@@ -38,7 +39,7 @@ function Trace({ spans, silent }) {
     ["Start", (span) => duration((span.start_ns - begin) / 1e6), "number"],
     ["Timeline", bar, "wide"],
   ];
-  return html`<${Table} columns=${columns} rows=${spans} empty="The event was not sampled, or its spans are no longer kept." />${unanswered(silent)}`;
+  return html`<${Table} columns=${columns} rows=${spans} empty=${NO_SPANS} />${unanswered(silent)}`;
 }
 
 function Causes({ event }) {
