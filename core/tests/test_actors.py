@@ -135,9 +135,9 @@ def test_r02_what_is_wrong_is_refused_when_it_is_declared_and_nothing_changes(gr
     net.connect("first.out", "second.value")
     with pytest.raises(WiringError, match="already connected"):
         net.connect("first.out", "second.value")
-    assert net.check() == ["nothing is connected to first.value", "nothing is connected to shout.text"]
+    assert net.check() == ["nothing is connected to first.value", "shout is connected to nothing"]
     net.expose("numbers", "first.value")
-    assert net.check() == ["nothing is connected to shout.text"]
+    assert net.check() == ["shout is connected to nothing"]
     for name in ("numbers", "a.b", ""):
         with pytest.raises(WiringError):
             net.expose(name, "shout.text")

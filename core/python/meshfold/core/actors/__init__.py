@@ -28,6 +28,8 @@ from meshfold.core.actors.spec import (
     Placement,
 )
 from meshfold.core.actors.state import Pool
+from meshfold.core.actors.streams.reader import ByteStream
+from meshfold.core.actors.streams.writer import StreamWriter
 from meshfold.core.actors.tick import Sender, Tick
 
 __all__ = (
@@ -37,6 +39,7 @@ __all__ = (
     "ActorSpec",
     "Blueprint",
     "ByKey",
+    "ByteStream",
     "ConnectionSpec",
     "DeadLetter",
     "FunctionActor",
@@ -54,6 +57,7 @@ __all__ = (
     "Sender",
     "Skip",
     "Stop",
+    "StreamWriter",
     "Tick",
     "Var",
     "actor",

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from meshfold.core.errors import EffectDenied, WiringError
 
-__all__ = ("Effects", "split_address")
+__all__ = ("Effects", "UncheckedEffects", "split_address")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
@@ -82,7 +82,7 @@ class Effects:
                 fix="write http://host:port/path, and put logins in headers",
                 item="url",
             )
-        _check("http", self.http, host, port)
+        self._check("http", self.http, host, port)
         return host, port
 
     def check_listen(self, address: str) -> tuple[str, int]:
@@ -92,7 +92,7 @@ class Effects:
         :raises WiringError: if it is not `host:port`
         """
         host, port = split_address(address)
-        _check("listen", self.listen, host, port or 0)
+        self._check("listen", self.listen, host, port or 0)
         return host, port or 0
 
     def check_program(self, program: str) -> None:
@@ -102,6 +102,20 @@ class Effects:
         """
         if program not in self.programs:
             raise _denied("programs", program)
+
+    def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
+        if not {(host, port), (host, None)} & set(map(split_address, allowed)):
+            raise _denied(effect, f"{host}:{port}")
+
+
+class UncheckedEffects(Effects):
+    """Allows all files and addresses. It is for networks that are only checked, drawn or saved, and never started."""
+
+    def __init__(self) -> None:
+        super().__init__(files=[os.sep])
+
+    def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
+        pass
 
 
 def split_address(address: str) -> tuple[str, int | None]:
@@ -114,11 +128,6 @@ def split_address(address: str) -> tuple[str, int | None]:
     if not host.strip("[]") or "/" in host or not (number or port == "*"):
         raise WiringError(f"{address!r:.100} is not an address", fix="write host:port", item="address")
     return host.strip("[]").lower(), int(port) if number else None
-
-
-def _check(effect: str, allowed: Sequence[str], host: str, port: int) -> None:
-    if not {(host, port), (host, None)} & set(map(split_address, allowed)):
-        raise _denied(effect, f"{host}:{port}")
 
 
 def _denied(effect: str, target: str) -> EffectDenied:

@@ -7,32 +7,43 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, Unpack
 
 from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, NativeActor, Run
 from meshfold.core.actors.design.design import Design, Use
+from meshfold.core.actors.design.review import warnings
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.policy import Policy
 from meshfold.core.actors.ports import In, schema_of
 from meshfold.core.actors.runtime.runtime import TIMEOUT_S, Runtime
-from meshfold.core.actors.spec import ActorInfo, ActorSpec, ConnectionSpec, NetworkSpec, Placement
+from meshfold.core.actors.spec import (
+    ActorInfo,
+    ActorSpec,
+    ConnectionSpec,
+    NetworkSpec,
+    NetworkTemplate,
+    Placement,
+)
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
+from meshfold.core.graph import Graph
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from meshfold.core.actors.effects import Effects
+    from meshfold.core.actors.files.loader import PackSource
     from meshfold.core.actors.report import NetworkEvent
     from meshfold.core.actors.runtime.backlog import Slot
     from meshfold.core.actors.runtime.step import LocalStep
-    from meshfold.core.graph import Graph
     from meshfold.core.model.policy import FlowPolicy
     from meshfold.core.model.route import Route
     from meshfold.core.stores.keyspace import Keyspace
 
-__all__ = ("ActorOptions", "Addable", "Network")
+__all__ = ("ActorOptions", "Addable", "LoadOptions", "Network")
 
 #: What `Network.add` takes.
-Addable: TypeAlias = "Actor | type[Actor] | FunctionActor[..., Any] | Blueprint | Network"
+Addable: TypeAlias = "Actor | type[Actor] | FunctionActor[..., Any] | Blueprint | Network | NetworkTemplate"
 
 
 class ActorOptions(TypedDict, total=False):
@@ -47,6 +58,17 @@ class ActorOptions(TypedDict, total=False):
     on: str | None
     types: Mapping[str, Any] | None
     use: str | None
+
+
+class LoadOptions(TypedDict, total=False):
+    """The options of `Network.load` and `Network.from_reflow`."""
+
+    graph: Graph | None
+    actors: Mapping[str, Addable]
+    packs: PackSource | None
+    store: Keyspace | None
+    effects: Effects | None
+    placement: Placement | None
 
 
 class Network(Closing):
@@ -89,7 +111,9 @@ class Network(Closing):
                 f"a network cannot have the name {name!r}", fix="use a name without '/'", item="name"
             )
         self.name = name
-        self._graph = graph
+        #: what `from_reflow` has changed or left out, a sentence for each
+        self.import_report: list[str] = []
+        self._graph, self._effects = graph, effects
         self._runtime = Runtime(graph, name, store, placement)
         self._committed = Design(name, effects)
         #: the design of an edit that is not complete, by the thread that makes it
@@ -123,6 +147,81 @@ class Network(Closing):
         for source, sink in connections:
             whole.connect(source, sink)
         return whole
+
+    # Files
+
+    @classmethod
+    def load(cls, path: str | Path, **options: Unpack[LoadOptions]) -> Self:
+        """Return the network of a file, not yet started. The file is JSON if its name ends with `.json`, else TOML.
+
+        A file contains no code and imports none. Errors name the line or the path in the file, and nothing is installed.
+
+        :param graph: the graph to run in. None: a new one
+        :param actors: your own actors, by the names that `use` has in the file. They win over templates
+        :param packs: where templates such as `vision@2/resize` are found
+        :param store: as for `Network`, like `effects` and `placement`
+        :raises WiringError: if the file cannot be read, has more than 64 MiB or 64 levels, or has an unknown version, key or name
+        :raises SchemaMismatch, EncodeError: if the types of a connection differ, or an initial event does not fit
+        :raises EffectDenied, PackRefused: if a template needs an effect that is not allowed, or its pack cannot be used
+        """
+        from meshfold.core.actors.files.document import read_network
+        from meshfold.core.actors.files.syntax import read_file, syntax_of
+
+        return cls._from_spec(read_network(read_file(path), syntax_of(path), str(path)), f"{path}: ", options)
+
+    @classmethod
+    def from_reflow(cls, text: str | bytes, *, partial: bool = False, **options: Unpack[LoadOptions]) -> Self:
+        """Return the network for a graph that reflow has exported as JSON. `import_report` lists every change.
+
+        :param partial: use placeholders for components without an equivalent, and leave out what else has none
+        :param options: as for `load`, with the same errors. The keys of `actors` are ids of components
+        :raises WiringError: if the text is not an export, or something has no equivalent. The field `refused` lists all of that
+        """
+        from meshfold.core.actors.reflow.importer import Importer
+
+        importer = Importer(text, options.get("actors", {}), options.get("effects"))
+        net = cls._from_spec(importer.run(partial), "the imported network: ", options)
+        net.import_report = importer.changes
+        return net
+
+    def save(self, path: str | Path) -> None:
+        """Write what was declared to a file for `load`. The file is replaced atomically, and is on disk on return.
+
+        Of your own actors it has the names and settings. It has no states.
+
+        :raises WiringError: if a setting is not plain data, different actors have the same `use`, or the file cannot be written
+        """
+        from meshfold.core.actors.files.document import write_network
+        from meshfold.core.actors.files.syntax import syntax_of, write_file
+
+        kinds: dict[str, type] = {}
+        for info in self.actors():
+            if kinds.setdefault(info.use, type(info.actor)) is not type(info.actor):
+                raise WiringError(
+                    f"different actors are called {info.use}",
+                    fix=f"add {info.name} with use=",
+                    item=info.name,
+                )
+        write_file(
+            path, write_network(self.describe(), syntax_of(path), lambda port: self.route(port).schema)
+        )
+
+    @classmethod
+    def _from_spec(cls, spec: NetworkSpec, where: str, options: LoadOptions) -> Self:
+        from meshfold.core.actors.files.loader import Loader
+
+        for option in options.keys() - LoadOptions.__annotations__.keys():
+            raise unknown("option", option, LoadOptions.__annotations__)
+        graph, effects = options.get("graph") or Graph(), options.get("effects")
+        net = cls(
+            graph, spec.name, store=options.get("store"), effects=effects, placement=options.get("placement")
+        )
+        # `add` copies a subgraph, so its own graph is not used.
+        loader = Loader(
+            lambda name: cls(Graph(), name, effects=effects), options.get("actors", {}), options.get("packs")
+        )
+        loader.declare(net, spec, where)
+        return net
 
     # Declare and edit
 
@@ -238,7 +337,11 @@ class Network(Closing):
             kind = actor.kind if isinstance(actor, Blueprint) else actor
             apart = issubclass(kind if isinstance(kind, type) else type(kind), NativeActor)
             names = ["on"] if apart else ["on", "on_failure"]
-            if not apart and not isinstance(actor, Network) and options.get("run", before.run) == before.run:
+            if (
+                not apart
+                and not isinstance(actor, Network | NetworkTemplate)
+                and options.get("run", before.run) == before.run
+            ):
                 names += ["run", "workers", "parallel", "deadline"]
             self._design.replace(
                 name, self._use(actor, {key: getattr(before, key) for key in names} | dict(options))
@@ -399,11 +502,40 @@ class Network(Closing):
         return topology.route(topology.find(port))
 
     def check(self) -> list[str]:
-        """Return a warning for each input that is neither connected nor exposed, and has no initial events."""
-        topology = self._design.topology
-        wired = topology.wired()
-        ports = (f"{name}.{own}" for name, member in topology.members.items() for own in member.inputs)
-        return [f"nothing is connected to {port}" for port in ports if port not in wired]
+        """Return warnings: inputs that get no events, orphans, states that can grow without a bound, half-placed connections.
+
+        Cycles and wrong types are not among them, because `connect` refuses those.
+        """
+        return list(warnings(self._design.topology))
+
+    def diagram(self, kind: Literal["mermaid", "svg", "text"] = "mermaid", *, expand: bool = False) -> str:
+        """Draw the actors with their ports, connections, nodes, groups and notes. Of a large network, the first 500.
+
+        :param expand: show the actors inside subgraphs, instead of one box for each subgraph
+        :raises WiringError: for an unknown `kind`
+        :raises SchemaMismatch: as `actors` does
+        """
+        from meshfold.core.actors.diagram.picture import picture_of
+        from meshfold.core.actors.diagram.svg import svg
+        from meshfold.core.actors.diagram.text import mermaid, text
+
+        kinds = {"mermaid": mermaid, "svg": svg, "text": text}
+        if kind not in kinds:
+            raise unknown("kind of diagram", kind, kinds)
+        aliases = self._design.topology.aliases
+        return kinds[kind](picture_of(self.describe(), self.actors(), self.connections(), aliases, expand))
+
+    def svg(self, *, expand: bool = False) -> str:
+        """Return the `diagram` as an SVG document without scripts or external references."""
+        return self.diagram("svg", expand=expand)
+
+    def _repr_svg_(self) -> str:
+        return self.svg()
+
+    @property
+    def graph(self) -> Graph:
+        """The graph that it runs in."""
+        return self._graph
 
     def describe(self) -> NetworkSpec:
         """Return what was declared, as plain data."""
@@ -492,12 +624,14 @@ class Network(Closing):
             raise unknown("running actor", name, actors)
         return [actor.step for actor in found if actor.step is not None]
 
-    @staticmethod
-    def _use(actor: Addable, options: Mapping[str, Any]) -> Use:
+    def _use(self, actor: Addable, options: Mapping[str, Any]) -> Use:
         for option in options:
             if option not in ActorOptions.__annotations__:
                 raise unknown("option", option, ActorOptions.__annotations__)
         given = {key: value for key, value in options.items() if value is not None}
+        if isinstance(actor, NetworkTemplate):
+            given = {"use": actor.use, **given, "config": {**actor.config, **given.get("config", {})}}
+            actor = self._from_spec(actor.spec, f"{actor.use}: ", {"effects": self._effects})
         types = {port: schema_of(kind) for port, kind in given.pop("types", {}).items()}
         given["config"] = {
             **(actor.config if isinstance(actor, Blueprint) else {}),

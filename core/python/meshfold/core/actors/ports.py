@@ -6,6 +6,8 @@ import functools
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
+from meshfold.core.actors.streams.frames import FRAMES
+from meshfold.core.actors.streams.reader import ByteStream
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.core.schema import Schema
@@ -58,6 +60,8 @@ def schema_of(of: Any) -> Schema[Any]:
     """
     if isinstance(of, Var):
         return schema_of(of.default)
+    if of is ByteStream:
+        return FRAMES
     if isinstance(of, Schema):
         return of
     return _schema_of_type(of) if of.__hash__ else Schema.of(of)
@@ -80,6 +84,8 @@ class In(Generic[T]):
         self.name = ""
         self.schema: Schema[T] = schema_of(of)
         self.of = of if isinstance(of, Var) else self.schema
+        #: whether ticks read or write whole byte streams here
+        self.streams = of is ByteStream
         self.capacity = capacity
 
     def __set_name__(self, owner: type, name: str) -> None:
@@ -101,6 +107,8 @@ class Out(Generic[T]):
         self.name = ""
         self.schema: Schema[T] = schema_of(of)
         self.of = of if isinstance(of, Var) else self.schema
+        #: whether ticks read or write whole byte streams here
+        self.streams = of is ByteStream
         self.collapse = collapse
 
     def __set_name__(self, owner: type, name: str) -> None:

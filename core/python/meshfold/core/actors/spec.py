@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
@@ -12,11 +12,20 @@ from meshfold.core.actors.policy import Policy
 from meshfold.core.model.policy import FlowPolicy
 
 if TYPE_CHECKING:
-    from meshfold.core.concurrency.closing import Closing
+    from meshfold.core.graph import Graph
     from meshfold.core.model.route import Route
     from meshfold.core.schema import Schema
 
-__all__ = ("ActorInfo", "ActorSpec", "ConnectionSpec", "InitialSpec", "NetworkSpec", "Placement")
+__all__ = (
+    "ActorInfo",
+    "ActorSpec",
+    "ConnectionSpec",
+    "Crossing",
+    "InitialSpec",
+    "NetworkSpec",
+    "NetworkTemplate",
+    "Placement",
+)
 
 
 class _Spec(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -104,6 +113,18 @@ class ActorInfo:
     actor: Actor
 
 
+@dataclass(frozen=True, slots=True)
+class Crossing:
+    """A route that is written on one node and read on another.
+
+    :param leaves: whether it is written here
+    """
+
+    route: Route[Any]
+    leaves: bool
+    lossy: bool
+
+
 class Placement(Protocol):
     """Says which actors of a network run in this process, and carries events to and from the others."""
 
@@ -111,16 +132,37 @@ class Placement(Protocol):
         """Return whether an actor that was added with this `on` runs here."""
         ...
 
-    def link(
-        self,
-        connection: ConnectionSpec,
-        source: Route[Any],
-        sink: Route[Any],
-        source_on: str | None,
-        sink_on: str | None,
-    ) -> Closing:
-        """Send or receive the events of `source`, for a connection with one end here, until the result is closed.
+    def check(self, graph: Graph, crossings: Sequence[Crossing], stored: bool) -> None:
+        """Raise if a network with these crossings cannot run. Changes nothing.
 
-        The network connects `source` to `sink` itself. An exception undoes the start or the edit.
+        :param stored: whether the network has a store
         """
         ...
+
+    def prepare(self, crossings: Sequence[Crossing]) -> None:
+        """Begin to send on new crossings, and stop receiving on those that go. The old actors still run."""
+        ...
+
+    def save(self) -> None:
+        """Save the states of the actors, if the placement keeps them. Called when they have halted to stop."""
+        ...
+
+    def restore(self) -> None:
+        """Give new actors the states that were saved. Called before their first tick."""
+        ...
+
+    def open(self) -> None:
+        """Begin to receive on new crossings, and stop sending on those that go. The change is complete."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkTemplate:
+    """A subgraph of a pack, with its parameters. It can be added any number of times.
+
+    :param use: what a file calls it
+    """
+
+    spec: NetworkSpec
+    use: str
+    config: Mapping[str, Any] = field(default_factory=dict[str, Any])

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from meshfold._native import TickBase
 from meshfold.core.actors.report import reason_of
 from meshfold.core.actors.state import POOL_ITEMS, POOLS_MAX, Memory, Pool, copy_of
+from meshfold.core.actors.streams.reader import TIMEOUT_S, ByteStream
+from meshfold.core.actors.streams.writer import StreamWriter
 from meshfold.core.errors import WiringError, WouldBlock
 from meshfold.core.operators.stage import nanoseconds
 
@@ -165,6 +167,20 @@ class Tick(TickBase, Generic[S]):
         :raises WiringError: if the actor has no such output
         """
         return self._step.credit(self, self._step.output(port), 0) or 0
+
+    def open(
+        self, port: Out[ByteStream] | str, *, content_type: str | None = None, timeout: float = TIMEOUT_S
+    ) -> StreamWriter:
+        """Begin a byte stream on an output. End it during this tick, best with `with`. A repeated tick writes a new stream.
+
+        :param content_type: a media type for the readers, such as `image/png`
+        :param timeout: how long each frame waits for credit, in seconds
+        :raises WiringError: if the output does not have the type `ByteStream`, in `start`, or if the tick has ended
+        :raises QueueFull: if the tick has 64 open streams
+        """
+        self._ending()
+        writer: StreamWriter = self._step.open(self, port, content_type, timeout)
+        return writer
 
     def sender(self, port: Out[T] | str) -> Sender[T]:
         """Return an object that sends on an output after this tick, from any thread, until the actor stops.

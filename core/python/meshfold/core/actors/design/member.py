@@ -60,6 +60,11 @@ class Member:
         return {**self.inputs, **self.outputs}
 
     @property
+    def streams(self) -> bool:
+        """Whether one of its ports has the type `ByteStream`."""
+        return any(port.streams for port in self.ports.values())
+
+    @property
     def concurrency(self) -> int:
         """How many ticks may run at once."""
         return self.spec.workers * self.spec.parallel
@@ -109,6 +114,8 @@ def make_member(
     member = Member(
         actor, spec, run, policies, inputs, outputs, types, _memory(actor, name), actor is source, object()
     )
+    if member.streams and (run, spec.run) == ("inline", None):
+        member.run = "thread"
     _check_run(name, member, awaits)
     return member
 
@@ -221,6 +228,13 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
         refuse(spec.run not in (None, "inline"), "runs in the engine", "leave out run=")
         refuse(member.policies != [Skip()], "runs in the engine and has no policy", "leave out on_failure=")
         return
+    refuse(
+        member.streams and run not in ("thread", "loop"), "has byte streams", "run it in a thread or a loop"
+    )
+    reads = any(port.streams for port in member.inputs.values())
+    refuse(
+        reads and actor.wait not in ("any", "zip"), "reads each byte stream once", "wait for 'any' or 'zip'"
+    )
     refuse(awaits and run != "loop", "has a coroutine", "use run='loop'")
     refuse(member.inputs and not actor.defines("run"), "has inputs but no method run", "define it")
     refuse(not member.inputs and not actor.defines("start"), "has no input", "declare one, or define start")

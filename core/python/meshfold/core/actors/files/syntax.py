@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import MeshfoldError, WiringError
 
-__all__ = ("FILE_BYTES_MAX", "Syntax", "convert", "parse", "read_file", "syntax_of", "write_file")
+__all__ = ("FILE_BYTES_MAX", "Syntax", "convert", "located", "parse", "read_file", "syntax_of", "write_file")
 
 T = TypeVar("T")
 Syntax: TypeAlias = Literal["toml", "json"]
@@ -137,6 +137,8 @@ def convert(document: object, kind: type[T], where: str) -> T:
     """
     try:
         return msgspec.convert(document, kind)
+    except MeshfoldError as error:
+        raise located(error, where) from None
     except msgspec.ValidationError as error:
         unknown = re.fullmatch(r"Object contains unknown field `(.{0,100})`", str(error))
         if unknown is None:
@@ -145,3 +147,8 @@ def convert(document: object, kind: type[T], where: str) -> T:
         near = difflib.get_close_matches(unknown[1], keys, n=1)
         fix = f"did you mean {near[0]}?" if near else f"the keys are {', '.join(keys)}"
         raise WiringError(f"{where}: unknown key {unknown[1]!r}", fix=fix, item=where) from None
+
+
+def located(error: MeshfoldError, where: str) -> MeshfoldError:
+    """Return the same error with a place in a file in front of its message."""
+    return type(error)(f"{where}: {error.what}", fix=error.fix, **error.fields)

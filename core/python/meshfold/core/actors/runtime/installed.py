@@ -14,6 +14,7 @@ from meshfold.core.actors.policy import Skip
 from meshfold.core.actors.ports import ByKey
 from meshfold.core.actors.report import NetworkEvent, Reports
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
+from meshfold.core.actors.runtime.stream_step import StreamStep
 from meshfold.core.actors.runtime.worker import Worker
 from meshfold.core.actors.state import Memory
 from meshfold.core.concurrency.closing import Closing
@@ -24,6 +25,7 @@ from meshfold.core.operators.stage import Port, Stage
 
 if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
+    from meshfold.core.actors.runtime.stream_ports import StreamPorts
     from meshfold.core.kernel.kernel import Kernel
 
 __all__ = ("Host", "InstalledActor", "Saved")
@@ -43,6 +45,7 @@ class Host:
     network: str
     reports: Reports
     changed: Callable[[], None] | None
+    streams: StreamPorts
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +98,12 @@ class InstalledActor(Closing):
     def _with_step(self, saved: Saved | None) -> Native:
         """Make the step and, unless each tick can run in the turn of its events, the worker. Return the stages."""
         host, member, routes = self._host, self.member, self.wiring.routes
-        self.step = step = LocalStep(host.graph, self.name, member.actor, member.ports, host.reports)
+        kind = StreamStep if member.streams else LocalStep
+        self.step = step = kind(host.graph, self.name, member.actor, member.ports, host.reports)
+        if isinstance(step, StreamStep):
+            step.streams = host.streams
+            opened = (own for own, port in member.inputs.items() if port.streams)
+            routes = {**routes, **{own: host.streams.opened(f"{self.name}.{own}") for own in opened}}
         step.memory, step.waits, step.concurrent = (
             self._began[0],
             member.run != "inline",

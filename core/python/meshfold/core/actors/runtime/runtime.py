@@ -12,7 +12,6 @@ import contextlib
 import dataclasses
 import threading
 import time
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from meshfold._native import between_turns, drain_operator, in_turn, is_closed, wait_idle
@@ -21,17 +20,18 @@ from meshfold.core.actors.design.topology import Topology
 from meshfold.core.actors.names import actor_of
 from meshfold.core.actors.report import NetworkEvent, Reports
 from meshfold.core.actors.runtime.backlog import Backlog
+from meshfold.core.actors.runtime.crossings import crossings
 from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
 from meshfold.core.actors.runtime.spool import Spool
 from meshfold.core.actors.runtime.store import Store
+from meshfold.core.actors.runtime.stream_ports import StreamPorts
 from meshfold.core.actors.runtime.worker import WorkerThread
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 
 if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
-    from meshfold.core.actors.spec import ConnectionSpec, Placement
-    from meshfold.core.concurrency.closing import Closing
+    from meshfold.core.actors.spec import ConnectionSpec, Crossing, Placement
     from meshfold.core.graph import Graph
     from meshfold.core.kernel.edge import Edge
     from meshfold.core.model.route import Route
@@ -44,8 +44,8 @@ TIMEOUT_S: Final = 30.0
 #: How often a network that drains checks for actors that have stopped, in seconds.
 _LOOK_S: Final = 0.1
 
-#: A connection with its routes, and the nodes of its actors.
-_Wire: TypeAlias = "tuple[ConnectionSpec, Route[Any], Route[Any], str | None, str | None]"
+#: A connection with its routes.
+_Wire: TypeAlias = "tuple[ConnectionSpec, Route[Any], Route[Any]]"
 
 
 class Runtime:
@@ -57,11 +57,12 @@ class Runtime:
         bell = threading.Event()
         self._graph, self._placement = graph, placement
         self.reports = Reports(graph, name)
-        self._host = Host(graph, name, self.reports, None if keyspace is None else bell.set)
+        self._host = Host(
+            graph, name, self.reports, None if keyspace is None else bell.set, StreamPorts(graph, name)
+        )
         self.backlog = Backlog(self._host)
         self.actors: dict[str, InstalledActor] = {}
         self._edges: dict[_Wire, Edge] = {}
-        self._links: dict[_Wire, Closing] = {}
         self.store = (
             None
             if keyspace is None
@@ -134,13 +135,18 @@ class Runtime:
 
         :raises StoreUnavailable: if they cannot be written; the network has stopped
         """
+        self._host.streams.cut()
+        if self._placement is not None:
+            self._placement.prepare(())
         self.backlog.running = False
         if self.store is not None:
             self.store.stop()
         self._topology = Topology(self._host.network)
         if is_closed(self._graph):
             self.actors.clear()
-            return self._unlink(())
+            if self._placement is not None:
+                self._placement.open()
+            return
         with contextlib.ExitStack() as held:
             self._change(self._topology, held, timeout, last=True)
             waiting = len(self.backlog) + sum(saved.waiting for _, saved in self._saved.values())
@@ -158,6 +164,8 @@ class Runtime:
 
     def _check(self, topology: Topology, members: dict[str, Member]) -> None:
         topology.schemas()
+        if self._placement is not None:
+            self._placement.check(self._graph, self._crossings(topology), self.store is not None)
         network = self._host.network
         for link in topology.connections.values():
             if link.durable and self.store is None and actor_of(link.sink) in members:
@@ -190,20 +198,33 @@ class Runtime:
             if name not in self.actors or not self.actors[name].stays(member, wiring):
                 coming[name] = (member, wiring)
         leaving = [actor for name, actor in self.actors.items() if name in coming or name not in members]
-        wires, crossing = _wires(topology, members)
-        for wire in crossing:
-            if self._placement is not None and wire not in self._links:
-                self._links[wire] = self._placement.link(*wire)
+        wires, placement = _wires(topology, members), self._placement
+        if placement is not None:
+            placement.prepare(self._crossings(topology))
         _halt(leaving, timeout)
+        if placement is not None and last:
+            # A timer must not emit after the states were saved.
+            for actor in leaving:
+                if actor.worker is None:
+                    actor.rest()
+            placement.save()
         if self.store is not None:
             held.enter_context(self.store.lock)
         self.backlog.shut()
-        between_turns(self._graph, lambda: self._exchange(leaving, coming, wires, last))
+
+        def exchange() -> None:
+            self._exchange(leaving, coming, wires, last)
+            self._host.streams.change(topology, members)
+
+        between_turns(self._graph, exchange)
+        if placement is not None:
+            placement.restore()
         new = [self.actors[name] for name in coming]
         for actor in new:
             if actor.worker is not None:
                 actor.worker.start()
-        self._unlink(crossing)
+        if placement is not None:
+            placement.open()
         return new
 
     def _exchange(
@@ -250,7 +271,7 @@ class Runtime:
         self._saved = saved
 
     def _connect(self, wire: _Wire) -> None:
-        link, source, sink, *_ = wire
+        link, source, sink = wire
         if link.durable and self.store is not None:
             self._edges[wire] = self.store.spool(source, sink)
             return
@@ -268,9 +289,8 @@ class Runtime:
             self.store.take(edge)
         edge.close()
 
-    def _unlink(self, kept: Iterable[_Wire]) -> None:
-        for wire in self._links.keys() - kept:
-            self._links.pop(wire).close()
+    def _crossings(self, topology: Topology) -> list[Crossing]:
+        return list(crossings(topology, self._here(topology), self._host.streams))
 
     def _add_initial(
         self, initial: list[tuple[str, bytes]], members: dict[str, Member], store: Store | None
@@ -314,6 +334,8 @@ class Runtime:
         """
         end = time.monotonic() + timeout
         if closing:
+            if self._placement is not None:
+                self._placement.prepare([one for one in self._crossings(self._topology) if one.leaves])
             self.backlog.seal()
             for actor in self.actors.values():
                 actor.rest()
@@ -348,19 +370,10 @@ class Runtime:
         )
 
 
-def _wires(topology: Topology, here: dict[str, Member]) -> tuple[dict[_Wire, None], list[_Wire]]:
-    """Return the connections that end here, and those with exactly one end here."""
-    wires: dict[_Wire, None] = {}
-    crossing: list[_Wire] = []
-    for link in topology.connections.values():
-        start, end = actor_of(link.source), actor_of(link.sink)
-        nodes = topology.members[start].spec.on, topology.members[end].spec.on
-        wire = (link, topology.route(link.source), topology.route(link.sink), *nodes)
-        if end in here:
-            wires[wire] = None
-        if (start in here) != (end in here):
-            crossing.append(wire)
-    return wires, crossing
+def _wires(topology: Topology, here: dict[str, Member]) -> dict[_Wire, None]:
+    """Return the connections that end here."""
+    links = (link for link in topology.connections.values() if actor_of(link.sink) in here)
+    return dict.fromkeys((link, topology.route(link.source), topology.route(link.sink)) for link in links)
 
 
 def _halt(actors: list[InstalledActor], timeout: float) -> None:

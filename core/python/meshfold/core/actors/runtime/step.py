@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from meshfold._native import StepBase, in_turn, wall_ns
 from meshfold.core.actors.names import unknown
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from meshfold.core.actors.actor import Actor
     from meshfold.core.actors.report import Reports
+    from meshfold.core.actors.streams.writer import StreamWriter
     from meshfold.core.kernel.kernel import Kernel
 
 __all__ = ("Checkpointed", "LocalStep", "Step")
@@ -39,6 +40,7 @@ class Step(StepBase, ABC):
     concurrent = False
     #: whether results can wait in the engine, so that a `Sender` is possible
     queued = False
+    tick_class: ClassVar[type[Tick[Any]]] = Tick
 
     def __new__(
         cls, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]], *_: Any
@@ -48,7 +50,7 @@ class Step(StepBase, ABC):
         outputs = [
             (port, own, routes[own], port.collapse) for own, port in ports.items() if isinstance(port, Out)
         ]
-        return super().__new__(cls, graph, Tick, inputs, outputs)
+        return super().__new__(cls, graph, cls.tick_class, inputs, outputs)
 
     def __init__(
         self, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]]
@@ -68,6 +70,17 @@ class Step(StepBase, ABC):
     @abstractmethod
     def send(self, tick: Tick[Any], result: tuple[int, bytes, str | None], timeout: float | None) -> None:
         """Send (output, encoded value, key) now. Raises the errors of `Tick.send`."""
+
+    def open(
+        self, tick: Tick[Any], port: Out[Any] | str, content_type: str | None, timeout: float
+    ) -> StreamWriter:
+        """Begin a byte stream. Raises the errors of `Tick.open`."""
+        name = f"{self.name}.{self._names(Out)[self.output(port)]}"
+        raise WiringError(
+            f"{name} cannot have a stream here",
+            fix="declare it as Out(ByteStream), and open it after start",
+            item=name,
+        )
 
     def output(self, port: Out[Any] | str) -> int:
         """Return the number of an output.

@@ -1,0 +1,3 @@
+"""Draws networks. See `Network.svg`."""
+
+__all__ = ()

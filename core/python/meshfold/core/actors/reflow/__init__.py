@@ -1,0 +1,3 @@
+"""Imports graphs that reflow has exported. See `Network.from_reflow`."""
+
+__all__ = ()
