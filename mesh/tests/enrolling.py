@@ -7,9 +7,10 @@ from pathlib import Path
 
 from meshfold.mesh.clocks import HybridClock
 from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
-from meshfold.mesh.enrolment.invites import Invites
+from meshfold.mesh.enrolment.invites import Admission, Invite, Invites
 from meshfold.mesh.enrolment.join_client import join_over
 from meshfold.mesh.enrolment.join_server import JoinServer
+from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.subjects import Subjects
 from meshfold.security import Grant, Identity
 from meshfold.security.join import JoinToken
@@ -58,19 +59,32 @@ class Mesh:
             self.subjects,
             HybridClock(self.clock),
             url="nats://broker:4222",
-            voters=(),
+            registry=self,
             reject=lambda reason, where: self.rejected.append(reason),
-            admitted=self._admitted,
-            check_name=self._check_name,
         )
         await self.join_server.start()
 
-    def _check_name(self, name: str, node_pub: bytes) -> None:
+    async def find(self, token_id: bytes) -> Invite | None:
+        """The invite of a token. The files stand in for the control log."""
+        return self.invites.find(token_id)
+
+    async def record(self, invite: Invite, admission: Admission) -> None:
+        """Record a use."""
+        invite.admissions.append(admission)
+        self.invites.save(invite)
+
+    async def register(self, identity: Identity, grants: list[Grant]) -> None:
+        """Record a node."""
+        if identity not in self.admitted:
+            self.admitted.append(identity)
+            self.grants += grants
+
+    def check_name(self, name: str, node_pub: bytes) -> None:
         """Every name is free here."""
 
-    def _admitted(self, identity: Identity, grants: list[Grant]) -> None:
-        self.admitted.append(identity)
-        self.grants += grants
+    def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
+        """There are none here."""
+        return (), VoterState()
 
     def token(self, name: str = "edge-1", expires_ms: int | None = None, uses: int = 1) -> JoinToken:
         """A fresh token."""

@@ -60,12 +60,12 @@ class OwnedWire:
         """Who the adversary would be."""
         return self._keys.tag
 
-    def put(self, data: bytes) -> bytes | None:
+    async def put(self, data: bytes) -> bytes | None:
         """Bring bytes before the issuer; its answer goes to the adversary alone."""
         self.tried += 1
         assert self._mesh.join_server is not None
         try:
-            answer = self._mesh.join_server.answer(data)
+            answer = await self._mesh.join_server.answer(data)
         except (FrameRejected, ConfigError):
             return None
         self.answers.append(answer)
@@ -76,9 +76,9 @@ class OwnedWire:
         await asyncio.sleep(0)
         self.requests.append(data)
         for _ in range(self._chance.randrange(TRICKS_MAX)):
-            self.put(self._chance.choice(self._attacks())(data))
+            await self.put(self._chance.choice(self._attacks())(data))
         # Now and then it lets the true request through; that answer, too, is its to keep.
-        honest = self.put(data) if self._chance.random() < 0.5 else None
+        honest = await self.put(data) if self._chance.random() < 0.5 else None
         reply = self._chance.choice(self._replies())(data, honest)
         if reply is None:
             raise TransportTimeout("kept back", subject=subject, timeout_s=timeout_s)
@@ -179,7 +179,7 @@ async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
         pass
     # What it has recorded is worth nothing afterwards, either.
     for _ in range(50):
-        wire.put(wire._chance.choice(wire._attacks())(wire._chance.choice(wire.requests)))
+        await wire.put(wire._chance.choice(wire._attacks())(wire._chance.choice(wire.requests)))
     await asyncio.sleep(0)  # Who was let in is told in the loop.
     victim = NodeKeys.load(tmp_path / "victim")
     allowed = {mallory.keys.tag, victim.tag}
@@ -209,6 +209,6 @@ async def test_the_adversary_would_join_if_it_knew_the_secret(tmp_path: Path) ->
     await mesh.join(own, "mallory")
     wire = OwnedWire(mesh, token, own, tmp_path / "rogue", 1)
     body = new_body(wire._keys, token)
-    assert wire.put(token.id + wire._sealed(body, token)) is not None
+    assert await wire.put(token.id + wire._sealed(body, token)) is not None
     await asyncio.sleep(0)
     assert wire.tag in {identity.tag for identity in mesh.admitted}

@@ -25,7 +25,7 @@ from meshfold.mesh.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.runtime.policy_sync import WRAP_OVERLAP_S
 from meshfold.security import Capability, Grant, Keyring
-from meshfold.security.policy_keeper import FRESH_MS, GRACE_MS
+from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.wrap_record import WrapRecord
 from test_mesh_attacks import wide_open
 from waiting import until
@@ -354,14 +354,14 @@ async def test_hg14_without_a_voter_nothing_new_opens_and_after_the_grace_nothin
         keeper = edge.session.runtime.policy
         heard = keeper._heard_ms
         assert heard is not None
-        keeper._heard_ms = edge.session.runtime.clock.mono_ms() - FRESH_MS - 1000
+        keeper._heard_ms = edge.session.runtime.clock.mono_ms() - GRACE_MS + 60_000
+        edge.graph.publish(FLOW, 1)
+        await until(lambda: delivered(hub) == 1)
+        keeper._heard_ms = edge.session.runtime.clock.mono_ms() - GRACE_MS - 1000
         with pytest.raises(NoQuorum, match="no voter"):
             edge.share(VAULT)
         with pytest.raises(NoQuorum):
             edge.read(route("hub", "line", "x", schema=Schema.int()))
-        edge.graph.publish(FLOW, 1)
-        await until(lambda: delivered(hub) == 1)
-        keeper._heard_ms = edge.session.runtime.clock.mono_ms() - GRACE_MS - 1000
         edge.graph.publish(FLOW, 2)
         # The voter's next word, at most five seconds away, lets it go on: nothing was lost meanwhile.
         await until(lambda: delivered(hub) == 2)

@@ -24,15 +24,23 @@ def three(*answers: Answer) -> tuple[VoterClient, list[int]]:
     names = [SimpleNamespace(tag=bytes([at]), name=f"hub-{at}") for at in range(len(answers))]
     asked: list[int] = []
 
-    async def ask(voter: Any, command: str, args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+    async def ask(
+        voter: Any, command: str, args: dict[str, Any], timeout_s: float, *, as_voter: bool
+    ) -> dict[str, Any]:
         asked.append(voter.tag[0])
         return dict(await answers[voter.tag[0]]())
 
     directory = SimpleNamespace(silent=lambda tag: False)
     voters = VoterClient(
-        cast(Runtime, SimpleNamespace(voters=tuple(names), directory=directory, quiet=True)),
+        cast(
+            Runtime,
+            SimpleNamespace(
+                voters=tuple(names), directory=directory, known_voters=SimpleNamespace(replicas=names)
+            ),
+        ),
         cast(Requester, SimpleNamespace(ask=ask)),
         cast(Responder, None),
+        cast(Any, SimpleNamespace(subscribed=True, ask=lambda: None)),
     )
     return voters, asked
 

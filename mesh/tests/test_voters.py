@@ -220,7 +220,10 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
         for command, args in (
             ("policy_sign", {}),
             ("voter_keys", {"names": ["root/d/0"]}),
-            ("member_admit", {}),
+            ("invite_put", {}),
+            ("voter_change", {}),
+            ("voter_appoint", {}),
+            ("voter_grace", {"seconds": 60}),
         ):
             with pytest.raises(GrantDenied):
                 await edge.session.requester.ask(
@@ -260,7 +263,7 @@ async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_que
     assert len(asked) < 40
 
 
-def test_a_mesh_keeps_the_voters_it_was_founded_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     with pytest.raises(ConfigError, match="1, 3, 5 or 7"), LocalMesh(tmp_path / "even", voters=("a", "b")):
         pass

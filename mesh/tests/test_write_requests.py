@@ -203,7 +203,9 @@ async def test_the_server_lets_an_answer_through_for_longer_than_an_owner_waits_
 ) -> None:
     async with writing(mesh) as (edge, _, _):
         runtime = edge.session.runtime
-        login = runtime.store.login(runtime.subjects, runtime.clock.now_ms)
+        login = runtime.store.login(
+            runtime.subjects, runtime.clock.now_ms, runtime.known_voters.replica_records
+        )
         assert login.jwt is not None
         rights = _claims(login.jwt())["nats"]["resp"]
         assert rights["max"] == 1 and rights["ttl"] > WAIT_S_MAX * 1e9

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from abc import ABC, abstractmethod
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader
@@ -12,23 +13,27 @@ from meshfold.mesh.enrolment import identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.raft_transport import raft_id
+from waiting import POLL_S
 
-__all__ = ("NAMES", "WAIT_S", "Voters")
+__all__ = ("NAMES", "WAIT_S", "RunningNodes", "Voters")
 
 WAIT_S = 60.0
 NAMES = ("hub", "hub-2", "hub-3")
 
 
-class Voters:
+class RunningNodes(ABC):
     """Those that run."""
 
-    def __init__(self, mesh: LocalMesh) -> None:
-        self.mesh = mesh
+    def __init__(self) -> None:
         self.nodes: dict[str, Node] = {}
+
+    @abstractmethod
+    def node(self, name: str) -> Node:
+        """A node that is not yet connected."""
 
     async def start(self, *names: str) -> None:
         """Start some together: alone none of them gets ready."""
-        nodes = [self.mesh.node(name) for name in names]
+        nodes = [self.node(name) for name in names]
         async with asyncio.timeout(WAIT_S):
             await asyncio.gather(*(node.__aenter__() for node in nodes))
         self.nodes |= dict(zip(names, nodes, strict=True))
@@ -37,10 +42,6 @@ class Voters:
         """End some."""
         for name in names:
             await self.nodes.pop(name).__aexit__(None, None, None)
-
-    def mesh_id(self, name: str) -> str:
-        """The hex of a voter's tag."""
-        return identity_of(self.mesh.context, name).tag.hex() if self.mesh.context else ""
 
     def control(self, name: str) -> Control:
         """A voter's side."""
@@ -52,11 +53,11 @@ class Voters:
         """Who leads, as it proves by a read."""
         async with asyncio.timeout(WAIT_S):
             while True:
-                for name in self.nodes:
+                for name in [name for name, node in self.nodes.items() if node.session.voter.control]:
                     with contextlib.suppress(MeshfoldError):
                         await self.control(name).policy_store.lead()
                         return name
-                await asyncio.sleep(0)
+                await asyncio.sleep(POLL_S)
 
     async def lead(self, name: str) -> None:
         """Have a voter lead."""
@@ -66,3 +67,19 @@ class Voters:
                 assert isinstance(log, RaftLog)
                 with contextlib.suppress(NoQuorum, NotLeader):
                     await log.transfer(raft_id(self.nodes[name].session.runtime.identity.tag))
+
+
+class Voters(RunningNodes):
+    """Voters that run from the folder of a `LocalMesh`."""
+
+    def __init__(self, mesh: LocalMesh) -> None:
+        super().__init__()
+        self.mesh = mesh
+
+    def node(self, name: str) -> Node:
+        """A node that is not yet connected."""
+        return self.mesh.node(name)
+
+    def mesh_id(self, name: str) -> str:
+        """The hex of a voter's tag."""
+        return identity_of(self.mesh.context, name).tag.hex() if self.mesh.context else ""

@@ -203,6 +203,16 @@ impl Raft {
         self.inner.stalled();
     }
 
+    /// Report that the leader seems to be gone, so that requests for votes are answered.
+    fn forget_leader(&mut self) {
+        self.inner.forget_leader();
+    }
+
+    /// Start a pre-vote now, if no leader is known.
+    fn pre_vote(&mut self) {
+        self.inner.pre_vote();
+    }
+
     /// Handle a message from an authenticated sender. Return the reason if it was refused, else None.
     fn step(&mut self, data: &[u8], sender: u64) -> Option<&'static str> {
         let message = match Message::decode(data) {

@@ -10,7 +10,8 @@ from hostile import VARIANTS, Row, refused_as
 from meshfold.core.errors import FrameRejected
 from meshfold.security import Identity, NodeKeys, PolicyKeeper, PolicyRecord, Raise, voters_hash
 from meshfold.security.epochs import Epochs
-from meshfold.security.policy_keeper import FRESH_MS, GRACE_MS, JUMP_MAX
+from meshfold.security.policy_keeper import JUMP_MAX
+from meshfold.security.policy_record import GRACE_MS
 from parties import CLUSTER, NOW_MS, SECRET, Mesh
 
 
@@ -118,15 +119,15 @@ def test_hg14_without_a_fresh_word_nothing_new_opens_and_after_the_grace_nothing
     voters: Voters,
 ) -> None:
     keeper = keeper_of(voters)
-    assert not keeper.fresh(0)
+    assert not keeper.in_grace(0)
     raw = voters.record(1, 1)
     keeper.take(raw, 0)
-    assert keeper.fresh(FRESH_MS)
-    assert not keeper.fresh(FRESH_MS + 1)
+    assert keeper.in_grace(20_000, limit_ms=20_000) and not keeper.in_grace(20_001, limit_ms=20_000)
+    assert not keeper.in_grace(GRACE_MS + 1, limit_ms=2 * GRACE_MS)
     assert keeper.in_grace(GRACE_MS)
     assert not keeper.in_grace(GRACE_MS + 1)
     assert not keeper.take(raw, GRACE_MS + 1)
-    assert keeper.fresh(GRACE_MS + 1)
+    assert keeper.in_grace(GRACE_MS + 1)
 
 
 def test_hw30_a_frame_of_a_policy_superseded_too_long_ago_is_refused(voters: Voters) -> None:

@@ -26,6 +26,22 @@ impl Raft {
                 .any(|members| members.votes(id))
     }
 
+    /// Report that the leader seems to be gone. A follower answers requests for votes from now on, until it hears a
+    /// leader again.
+    pub fn forget_leader(&mut self) {
+        if self.role == Role::Follower {
+            self.leader = None;
+        }
+    }
+
+    /// Start a pre-vote without waiting for the election timeout, unless a leader is known or an election has begun.
+    /// It fails if a majority still hears the leader.
+    pub fn pre_vote(&mut self) {
+        if self.leader.is_none() && self.role != Role::Candidate && self.electable() {
+            self.pre_campaign();
+        }
+    }
+
     /// Ask whether an election would succeed, without starting a new term (thesis 9.6).
     pub(super) fn pre_campaign(&mut self) {
         self.role = Role::PreCandidate;

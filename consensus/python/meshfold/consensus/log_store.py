@@ -44,7 +44,7 @@ class Owner:
     """The voter to which a log belongs. No other voter may use the log, because votes and acknowledgements are promises.
 
     :param node: the id of the voter, not 0
-    :param founders: the first voters of its group, or `ALONE`; None for a voter that joined later
+    :param founders: the first voters of its group, or `ALONE`; None if the voters have changed since
     :param names: returns the name of a voter for its id, for messages
     """
 
@@ -144,10 +144,11 @@ class LogStore:
                 fix=f"give {owner.names(owner.node)} a folder of its own, and do not copy the folder of another voter",
                 item=str(self._folder),
             )
-        if hard.founders != owner.fingerprint:
+        unstated = owner.founders is None and hard.founders != _fingerprint(ALONE)
+        if hard.founders != owner.fingerprint and not unstated:
             raise ConfigError(
                 f"{self._folder} is the control log of {owner.names(owner.node)} in a group with other founders",
-                fix="start the voters that the mesh was founded with; they cannot be changed",
+                fix="start the voters that the mesh was founded with; `meshfold voter` changes them",
                 item=str(self._folder),
             )
 

@@ -48,6 +48,10 @@ WAITING_MAX: Final = 1024
 WAIT_S: Final = 5.0
 COMPACT_BYTES: Final = 4 * 1024 * 1024
 RETRY_S: Final = 0.02
+#: When the leader is gone, the first voter asks for votes after this time, in which the others notice it, too. Each further one
+#: waits `TURN_S` longer, so that they do not split the vote.
+NOTICE_S: Final = 0.015
+TURN_S: Final = 0.08
 #: Time between two attempts to write to a full disk.
 DISK_RETRY_S: Final = 1.0
 #: How long a voter may know no leader before it reports trouble. An election or two take less time.
@@ -184,9 +188,29 @@ class RaftLog(LogChanges):
     def allow(self, nodes: Sequence[int]) -> None:
         """Accept messages from these nodes, even if the log does not name them as members yet.
 
-        Pass the nodes whose grants contain CONSENSUS_MEMBER.
+        Pass the voters, and the nodes that are about to become voters.
         """
         self._raft.allow(nodes)
+
+    async def replace_leader(self) -> None:
+        """Hold an election without waiting for the timeout, because the leader is known to be gone.
+
+        A false report is safe. Voters that hear the leader ignore the pre-vote, and a new leader waits for the leases of the old
+        one in any case (`LeaseTiming.inherited_ns`).
+        """
+        raft, gone, term = self._raft, self.leader, self._raft.term
+        others = [one for one in raft.members[0] if one != gone]
+        if gone is None or raft.id not in others:
+            return
+        raft.forget_leader()
+        await asyncio.sleep(NOTICE_S + TURN_S * others.index(raft.id))
+        if self._takes_part and raft.term == term:
+            raft.pre_vote()
+            self._react()
+
+    def has_members(self, voters: Sequence[int], learners: Sequence[int] = ()) -> bool:
+        """Return whether the newest entry about members names exactly these, with no change in progress."""
+        return self._raft.members == (sorted(voters), [], sorted(learners))
 
     def receive(self, data: bytes, sender: int) -> str | None:
         """Process a message from an authenticated sender.
@@ -546,7 +570,7 @@ class RaftLog(LogChanges):
                 item="transfer",
             )
         self._react()
-        with contextlib.suppress(NotLeader):
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
                 while self._raft.leader != to:
                     changed = self._changed
@@ -572,10 +596,9 @@ class RaftLog(LogChanges):
                 item="members",
             )
         self._react()
-        wanted: tuple[list[int], list[int], list[int]] = (sorted(voters), [], sorted(learners))
         try:
             async with asyncio.timeout(WAIT_S):
-                while self._raft.members != wanted or self._raft.commit < index:
+                while not self.has_members(voters, learners) or self._raft.commit < index:
                     changed = self._changed
                     await changed.wait()
         except TimeoutError:

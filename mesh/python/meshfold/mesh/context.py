@@ -60,7 +60,8 @@ class _File(msgspec.Struct):
 class Context:
     """Where to find a mesh, and the identity records of its voters.
 
-    With an `authority_dir` a process can enrol under any name. Without one, `state_dir` is the folder of the joined node `member`.
+    With an `authority_dir` a process can enrol under any name. With a `member`, `state_dir` is the folder of that joined node.
+    A joined voter has both. `voters` are those at founding or joining; a node's voter list has the current ones.
     """
 
     mesh: str
@@ -207,6 +208,9 @@ class Context:
         try:
             record = msgspec.json.decode(read_named(path, FILE_BYTES_MAX, str(path)), type=_File)
             folder = path.resolve().parent
+            if record.member:
+                # A joined node has an authority while it is a voter.
+                record.authority_dir = "authority" if (folder / "authority" / "root.sealed").exists() else ""
             return cls(
                 record.mesh,
                 bytes.fromhex(record.cluster),

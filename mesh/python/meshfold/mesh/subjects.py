@@ -7,6 +7,7 @@
 | `c` | credit for a route | `k` | key packets |
 | `w` | write requests for a route | `p` | policy |
 | `r` | Raft messages of the voters | `e` | join requests |
+| `v` | the voter list | | |
 
 Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard. Received subjects are parsed strictly, and
 refused as `route` if they are invalid.
@@ -99,9 +100,21 @@ class Subjects:
         except (ValueError, IndexError):
             raise FrameRejected("role", "a heartbeat on the subject of no node") from None
 
-    def raft(self, group: str, tag: bytes) -> str:
-        """The Raft messages of a group to one of its voters."""
-        return f"{self.root}.r.{group}.{tag.hex()}"
+    def raft(self, group: str, tag: bytes | None) -> str:
+        """The Raft messages of a group to one of its voters; with None, to any."""
+        return f"{self.root}.r.{group}.{'*' if tag is None else tag.hex()}"
+
+    def voter_queries(self, tag: bytes | None) -> str:
+        """The queries to a node as a voter; with None, to any voter. Only voters subscribe to them."""
+        return f"{self.root}.q.voters.{'*' if tag is None else tag.hex()}"
+
+    def voter_list_wanted(self, tag: bytes | None) -> str:
+        """The requests of a node for the voter list; with None, of any node."""
+        return f"{self.root}.v.from.{'*' if tag is None else tag.hex()}"
+
+    def voter_list(self, tag: bytes | None) -> str:
+        """The voter list for one node; with None, for all."""
+        return f"{self.root}.v.to.{'all' if tag is None else tag.hex()}"
 
     def every(self, frame_class: str) -> str:
         """All subjects of a class."""

@@ -43,7 +43,7 @@ class Authority(IdentitySigner):
         )
 
     def sign_certificate(self, domain: bytes, body: bytes) -> bytes:
-        """Sign an issuer's certificate with the identity key."""
+        """Sign an issuer's certificate or a voter list with the identity key."""
         return self._identity_key.sign(domain + b"\0" + body)
 
     def issue_grant(

@@ -34,7 +34,7 @@ DOMAIN: Final = b"IC1 issuer"
 AUTHORITY_DOMAIN: Final = b"MF1 authority\0"
 #: How many links may follow the delegation: one of the issuer, and one of the node that received the issuer's grant.
 DEPTH: Final = 2
-CERTIFICATES_MAX: Final = 16
+CERTIFICATES_MAX: Final = 128
 _FORM: Final = ">2sB16s32s32s32sQQ32s64s"
 EVERYTHING: Final = Action(sum(Action))
 
@@ -110,17 +110,16 @@ class Trust:
         return frozenset(found)
 
     def with_certificates(self, raws: Iterable[bytes], now_ms: int) -> Trust:
-        """Return a copy that also contains these certificates.
+        """Return a copy that also contains these certificates. Of each issuer, the one that ends last is kept.
 
-        :raises FrameRejected: if a certificate is invalid, or with reason `limit` if there are more than 16
+        :raises FrameRejected: if a certificate is invalid, or with reason `limit` if there are more than 128 issuers
         """
-        known = list(self.certificates)
-        for raw in raws:
-            if raw not in known:
-                IssuerCertificate.parse(raw).verify(
-                    cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms
-                )
-                known.append(raw)
+        newest = {one.identity_pub: one for one in map(IssuerCertificate.parse, self.certificates)}
+        for one in (IssuerCertificate.parse(raw) for raw in raws if raw not in self.certificates):
+            one.verify(cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms)
+            if one.not_after_ms >= newest.get(one.identity_pub, one).not_after_ms:
+                newest[one.identity_pub] = one
+        known = [one.raw for one in newest.values()]
         if len(known) > CERTIFICATES_MAX:
             raise FrameRejected("limit", f"more than {CERTIFICATES_MAX} certificates of issuers")
         return Trust(self.cluster, self.identity_root, self.grant_root, tuple(known))
@@ -163,6 +162,11 @@ class Issuer(IdentitySigner):
             not_after_ms,
         )
 
+    def sibling(self, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
+        """Generate an issuer with signing keys of its own, which opens the same join requests as this one."""
+        keys = (Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate(), self.enrol_private)
+        return self._certified(authority, keys, not_before_ms, not_after_ms)
+
     def renewed(self, authority: Authority, *, not_before_ms: int, not_after_ms: int) -> Issuer:
         """Return an issuer with the same keys and a new certificate and delegation."""
         keys = (self._identity_key, self._grant_key, self.enrol_private)
@@ -203,10 +207,18 @@ class Issuer(IdentitySigner):
 
     def save(self, directory: Path) -> None:
         """Write the private keys to new files with mode 0600, and the certificate and the delegation."""
-        save_secret(directory / "identity.key", self._identity_key.private_bytes_raw())
-        save_secret(directory / "grant.key", self._grant_key.private_bytes_raw())
-        save_secret(directory / "enrol.key", self.enrol_private.private_bytes_raw())
-        self.save_papers(directory)
+        for name, content in self.files().items():
+            save_secret(directory / name, content)
+
+    def files(self) -> dict[str, bytes]:
+        """Return what `save` writes, by file name. It includes the private keys."""
+        return {
+            "identity.key": self._identity_key.private_bytes_raw(),
+            "grant.key": self._grant_key.private_bytes_raw(),
+            "enrol.key": self.enrol_private.private_bytes_raw(),
+            "certificate": self.certificate.raw,
+            "delegation": self.delegation.raw,
+        }
 
     def save_papers(self, directory: Path) -> None:
         """Write the certificate and the delegation. They are public."""

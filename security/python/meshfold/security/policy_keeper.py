@@ -17,14 +17,11 @@ from meshfold.core.errors import FrameRejected
 from meshfold.security.identity import Identity
 from meshfold.security.policy_record import PolicyRecord, voters_hash
 
-__all__ = ("FRESH_MS", "GRACE_MS", "HEARTBEAT_MS", "PolicyKeeper")
+__all__ = ("HEARTBEAT_MS", "PolicyKeeper")
 
 #: How often voters send the policy.
 HEARTBEAT_MS: Final = 5_000
-#: Without a policy for this time, no new reads or shares are opened, and nothing is granted.
-FRESH_MS: Final = 30_000
-#: Existing reads and shares continue for this time without a policy. Frames whose policy was replaced longer ago are refused.
-GRACE_MS: Final = 60_000
+
 JUMP_MAX: Final = 2**10
 _LEARNED_MAX: Final = 256
 
@@ -97,23 +94,25 @@ class PolicyKeeper:
         """Return how long ago a valid policy arrived, in ms. None if none has arrived since the start."""
         return None if self._heard_ms is None else now_ms - self._heard_ms
 
-    def fresh(self, now_ms: int) -> bool:
-        """Return whether the policy is fresh enough to open new reads and shares."""
-        return self._heard_ms is not None and now_ms - self._heard_ms <= FRESH_MS
+    def resume(self, heard_ms: int) -> None:
+        """Continue the grace period of an earlier run, which last heard a voter at this time."""
+        if self._heard_ms is None:
+            self._heard_ms = heard_ms
 
-    def in_grace(self, now_ms: int) -> bool:
-        """Return whether the policy is fresh enough for existing reads and shares to continue."""
-        return self._heard_ms is not None and now_ms - self._heard_ms <= GRACE_MS
+    def in_grace(self, now_ms: int, limit_ms: int | None = None) -> bool:
+        """Return whether a voter confirmed the policy within the grace period, and within `limit_ms` if that is given."""
+        grace_ms = self.record.grace_ms if limit_ms is None else min(limit_ms, self.record.grace_ms)
+        return self._heard_ms is not None and now_ms - self._heard_ms <= grace_ms
 
     def check_sender(self, policy_epoch: int, now_ms: int) -> None:
         """Check the policy epoch of a frame.
 
-        :raises FrameRejected: with reason `policy` if that policy was replaced more than `GRACE_MS` ago
+        :raises FrameRejected: with reason `policy` if that policy was replaced longer ago than the grace period
         """
         if policy_epoch >= self.record.policy_epoch:
             return
         for epoch, at_ms in self._learned:
             if epoch > policy_epoch:
-                if now_ms - at_ms > GRACE_MS:
+                if now_ms - at_ms > self.record.grace_ms:
                     raise FrameRejected("policy", f"the sender still uses policy epoch {policy_epoch}")
                 return

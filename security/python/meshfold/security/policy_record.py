@@ -4,6 +4,7 @@ Layout, with sizes in bytes:
 
 head: magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4 | digest 32 (SHA-256 of body)
 body: n_revoked 4 | n x 32 | n_raises 2 | raises (`Raise`) | n_decided 2 | n x (tag 8, incarnation 8)
+      | grace_ms 4 (only if it is not the default)
 record: head | body_len 4 | body | n_signatures 1 | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
 
 Revocations and decided clones are sorted and unique, so a policy has exactly one encoding. `voters_hash` identifies the voters
@@ -33,6 +34,10 @@ RECORD_BYTES_MAX: Final = 900 * 1024
 REVOKED_MAX: Final = 16_384
 DECIDED_MAX: Final = 4096
 VOTERS_MAX: Final = 16
+#: How long routes keep working without a voter: by default, at least, and at most.
+GRACE_MS: Final = 3_600_000
+GRACE_MS_MIN: Final = 15_000
+GRACE_MS_MAX: Final = 30 * 86_400_000
 _HEAD: Final = struct.Struct(">2sBB16s32sQI32s")
 
 
@@ -55,6 +60,8 @@ class PolicyRecord:
     decided: tuple[tuple[bytes, bytes], ...] = ()
     suite: int = 1
     signatures: tuple[tuple[bytes, bytes], ...] = ()
+    #: how long routes keep working without a voter
+    grace_ms: int = GRACE_MS
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -72,7 +79,8 @@ class PolicyRecord:
         out = struct.pack(">I", len(revoked)) + b"".join(revoked)
         out += struct.pack(">H", len(raises)) + b"".join(one.encode() for one in raises)
         decided = sorted(self.decided)
-        return out + struct.pack(">H", len(decided)) + b"".join(tag + inc for tag, inc in decided)
+        out += struct.pack(">H", len(decided)) + b"".join(tag + inc for tag, inc in decided)
+        return out if self.grace_ms == GRACE_MS else out + struct.pack(">I", self.grace_ms)
 
     def head(self) -> bytes:
         """Return the part of the record that the voters sign."""
@@ -138,8 +146,8 @@ class PolicyRecord:
         reader.end()
         if hashlib.sha256(body).digest() != digest:
             raise FrameRejected("format", "the body of the policy record does not match its head")
-        revoked, epochs, decided = _read_body(body)
-        return cls(cluster, voters, index, epoch, revoked, epochs, decided, suite, signatures)
+        revoked, epochs, decided, grace_ms = _read_body(body)
+        return cls(cluster, voters, index, epoch, revoked, epochs, decided, suite, signatures, grace_ms)
 
     def verify(self, cluster: bytes, voters: Mapping[bytes, Identity]) -> None:
         """Check the mesh, the set of voters, and that a majority of them signed the record.
@@ -164,7 +172,7 @@ class PolicyRecord:
             )
 
 
-def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes, bytes], ...]]:
+def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes, bytes], ...], int]:
     reader = Reader(body)
     (count,) = reader.unpack(">I")
     if count > REVOKED_MAX:
@@ -174,7 +182,12 @@ def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes
     raises = tuple(Raise.read(reader) for _ in range(count))
     (count,) = reader.unpack(">H")
     decided = [(reader.take(8), reader.take(8)) for _ in range(count)]
+    grace_ms = GRACE_MS
+    if reader.at < len(body):
+        (grace_ms,) = reader.unpack(">I")
+        if grace_ms == GRACE_MS or not GRACE_MS_MIN <= grace_ms <= GRACE_MS_MAX:
+            raise FrameRejected("format", f"a policy that states a grace period of {grace_ms} ms")
     reader.end()
     if revoked != sorted(set(revoked)) or decided != sorted(set(decided)):
         raise FrameRejected("format", "the entries of the policy are repeated or not sorted")
-    return frozenset(revoked), Epochs(raises), tuple(decided)
+    return frozenset(revoked), Epochs(raises), tuple(decided), grace_ms

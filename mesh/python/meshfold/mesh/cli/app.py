@@ -26,6 +26,7 @@ from meshfold.mesh.cli import (
     top,
     trace,
     ui,
+    voter_commands,
 )
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.audit import log
@@ -64,6 +65,7 @@ app.add_typer(grants.app, name="grant")
 app.add_typer(keys.app, name="key")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")
+app.add_typer(voter_commands.app, name="voter")
 app.add_typer(members.app)
 app.add_typer(members.node_app, name="node")
 app.command()(completion)

@@ -20,7 +20,7 @@ def issuing_context(which: str | None) -> Context:
     if which is None and holders:
         return holders[0]
     raise ConfigError(
-        f"{chosen.path} is of a node that joined: grants and tokens are made where the mesh's issuer is",
-        fix=f"name its context: --context {holders[0].path}" if holders else "run it on that machine",
+        f"{chosen.path} is of a node that joined: grants and tokens are made at a voter, which has an issuer",
+        fix=f"name its context: --context {holders[0].path}" if holders else "run it on a voter's machine",
         item="issuer",
     )

@@ -11,11 +11,12 @@ from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 import typer
-from meshfold.core.errors import ConfigError
+from meshfold.core.errors import ConfigError, NoQuorum, TransportClosed, TransportTimeout
 from meshfold.mesh.cli.health import health
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
-from meshfold.mesh.cli.options import AsJson, Chosen
+from meshfold.mesh.cli.options import AsJson, Call, Chosen
 from meshfold.mesh.cli.support import emit, parse_duration, say
+from meshfold.mesh.cli.voters import ask_voters
 from meshfold.mesh.files import read_named, read_named_text
 
 __all__ = ("app", "node_app")
@@ -28,7 +29,7 @@ Server = Annotated[str | None, typer.Option("--nats", help="the server's URL, su
 PASSPHRASE_BYTES_MAX = 4096
 
 
-def _lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> Any:
+def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> Any:
     """Return the secret that seals the root key: a passphrase from a file or the terminal, or a key file."""
     from meshfold.mesh.enrolment import RootLock
 
@@ -41,7 +42,7 @@ def _lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> 
         return RootLock(passphrase=raw.strip(b"\r\n"))
     if not sys.stdin.isatty():
         raise ConfigError(
-            "the root key has to be sealed under something",
+            "the root key has to be sealed under something" if new else "this command needs the root key",
             fix="name a --passphrase-file or a --key-file",
             item="--passphrase-file",
         )
@@ -77,6 +78,13 @@ def init(
     if_missing: Annotated[
         bool, typer.Option("--if-missing", help="take the mesh that is there; renew its issuer if it is due")
     ] = False,
+    grace: Annotated[
+        str | None,
+        typer.Option(
+            "--grace",
+            help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
@@ -86,8 +94,9 @@ def init(
     Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
     from meshfold.mesh.enrolment.init_mesh import SERVER_CONF, init_mesh
+    from meshfold.mesh.runtime.grace import check_grace
 
-    lock = _lock(passphrase_file, key_file, new=True)
+    lock = root_lock(passphrase_file, key_file, new=True)
     made = init_mesh(
         folder,
         lock,
@@ -96,6 +105,7 @@ def init(
         url=nats,
         server_config=server_config,
         if_missing=if_missing,
+        grace_ms=None if grace is None else check_grace(parse_duration(grace, "--grace")),
     )
     folder = made.context.state_dir
     document = {
@@ -131,14 +141,14 @@ def renew(
     key_file: KeyFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Give the issuer a new certificate of 90 days from the sealed root.
+    """Give a voter's issuer a new certificate of 90 days from the sealed root. Run it at each voter.
 
     Example: meshfold renew --dir ./mesh --key-file ./root.key
     """
     from meshfold.mesh.enrolment import AuthorityFolder
 
     authority = AuthorityFolder.open(folder / "authority")
-    authority.renew(_lock(passphrase_file, key_file, new=False), time.time_ns() // 1_000_000)
+    authority.renew(root_lock(passphrase_file, key_file, new=False), time.time_ns() // 1_000_000)
     until_ms = authority.issuer.certificate.not_after_ms
     emit(
         {"not_after_ms": until_ms},
@@ -180,15 +190,33 @@ def _url_of(text: str) -> str:
     return ",".join(urls)
 
 
-def _list_or_withdraw(invites: Any, withdraw: str | None, now_ms: int, *, as_json: bool) -> None:
+def _ask_several(chosen: Any, command: str, args: dict[str, Any]) -> dict[str, Any] | None:
+    """Send a query about tokens to the voters. None if only this folder counts: it has all voters' tokens, or nobody answers."""
+    from meshfold.mesh.enrolment.voter_state import ever_changed
+
+    if not ever_changed(chosen.state_dir):
+        return None
+    try:
+        return dict(
+            Call(str(chosen.path), None, None, False).run(lambda node: ask_voters(node, command, args))
+        )
+    except (NoQuorum, TransportClosed, TransportTimeout) as error:
+        say(f"note: only this folder is used; its voter tells the others when it reaches them ({error.what})")
+        return None
+
+
+def _list_or_withdraw(chosen: Any, invites: Any, withdraw: str | None, now_ms: int, *, as_json: bool) -> None:
     from meshfold.mesh.enrolment.invites import describe
 
     if withdraw is not None:
-        gone = describe(invites.withdraw(withdraw), now_ms)
+        gone = _ask_several(chosen, "invite_withdraw", {"id": withdraw}) or describe(
+            invites.withdraw(withdraw), now_ms
+        )
         emit(gone, as_json=as_json, lines=lambda found: [f"withdrawn: {found['name']}"])
         return
     emit(
-        {"invites": [describe(one, now_ms) for one in invites.all()]},
+        _ask_several(chosen, "invite_ls", {})
+        or {"invites": [describe(one, now_ms) for one in invites.all()]},
         as_json=as_json,
         lines=lambda found: [
             f"{row['id'][:16]} {row['name']:<16} {row['state']}" for row in found["invites"]
@@ -209,7 +237,13 @@ def invite(
     uses: Annotated[
         int, typer.Option("--uses", help="let in so many nodes, named NAME and a suffix of their own")
     ] = 1,
-    nats: Server = None,
+    owner: Annotated[
+        list[str] | None, typer.Option("--owner", help="the node may also own the routes of this owner")
+    ] = None,
+    nats: Annotated[
+        str | None,
+        typer.Option("--nats", envvar="MESHFOLD_INVITE_NATS", help="the server's URL for the new node"),
+    ] = None,
     out: Annotated[Path | None, typer.Option("--out", help="write the token to this file (0600)")] = None,
     list_: Annotated[bool, typer.Option("--list", help="list the tokens that were made")] = False,
     withdraw: Annotated[
@@ -234,7 +268,7 @@ def invite(
     invites = Invites(AuthorityFolder.open(chosen.authority_dir))
     now_ms = time.time_ns() // 1_000_000
     if list_ or withdraw is not None:
-        _list_or_withdraw(invites, withdraw, now_ms, as_json=as_json)
+        _list_or_withdraw(chosen, invites, withdraw, now_ms, as_json=as_json)
         return
     wanted = _check_invited(name, uses, operator=operator)
     token = invites.make(
@@ -246,7 +280,9 @@ def invite(
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
         site=chosen.site,
         uses=uses,
+        owners=tuple(_check_invited(one, 1, operator=False) for one in owner or ()),
     )
+    _ask_several(chosen, "invite_put", invites.offer(token.id))
     document = {
         "mesh": chosen.mesh,
         "node": name,

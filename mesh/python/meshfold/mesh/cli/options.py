@@ -47,10 +47,17 @@ class Call:
     creds: Path | None
     as_json: bool
 
-    def run(self, work: Callable[[Any], Coroutine[Any, Any, Any]], *, publishing: bool = False) -> Any:
+    def run(
+        self,
+        work: Callable[[Any], Coroutine[Any, Any, Any]],
+        *,
+        publishing: bool = False,
+        needs_keys: bool = True,
+    ) -> Any:
         """Run `work(node)` with a node of the chosen mesh. It has the operator's grants if this machine holds them.
 
         :param publishing: whether the node publishes, and so must be a visible member; otherwise it only queries and reads
+        :param needs_keys: False if the work only sends queries, and should also run while no voter answers
         :raises ConfigError: if it publishes and another process already uses this identity
         :raises GrantDenied: if the node holds no grant
         :raises TransportClosed: if the mesh stops while the command runs
@@ -59,7 +66,7 @@ class Call:
         with exit_on_interrupt():
             from meshfold.mesh.cli.run_on_mesh import run_on_mesh
 
-        return run_on_mesh(self.context, self.options(), work, publishing=publishing)
+        return run_on_mesh(self.context, self.options(), work, publishing=publishing, needs_keys=needs_keys)
 
     def options(self) -> dict[str, Any]:
         """Return the options that override settings."""

@@ -12,7 +12,8 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import GrantDenied, TransportClosed
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.enrolment.local_enrolment import OPERATOR, operator_of
 from meshfold.mesh.folders import FolderLock
 from meshfold.mesh.node import Node
 from meshfold.mesh.telemetry import TelemetrySettings
@@ -29,6 +30,7 @@ def run_on_mesh(
     work: Callable[[Any], Coroutine[Any, Any, Any]],
     *,
     publishing: bool,
+    needs_keys: bool = True,
 ) -> Any:
     """Run `work(node)` in the mesh of `context`. Raises as `Call.run` does."""
     found, _ = find_mesh(context, None, options)
@@ -36,13 +38,17 @@ def run_on_mesh(
         if publishing and found.member:
             # Two processes with the same identity would be reported as a cloned node.
             held.enter_context(FolderLock(found.state_dir, "process that publishes with this identity"))
-        return asyncio.run(_run(found, work, quiet=not publishing))
+        return asyncio.run(_run(found, work, quiet=not publishing, needs_keys=needs_keys))
 
 
-async def _run(context: Context, work: Callable[[Any], Coroutine[Any, Any, Any]], *, quiet: bool) -> Any:
+async def _run(
+    context: Context, work: Callable[[Any], Coroutine[Any, Any, Any]], *, quiet: bool, needs_keys: bool
+) -> Any:
     name = context.member or OPERATOR
+    if quiet and context.member and context.authority_dir is not None:
+        name = operator_of(AuthorityFolder.open(context.authority_dir).issuer.certificate.identity_pub)
     # Traces of short commands are of no use.
-    async with Node(name, context, quiet=quiet, telemetry=TelemetrySettings()) as node:
+    async with Node(name, context, quiet=quiet, needs_keys=needs_keys, telemetry=TelemetrySettings()) as node:
         if not node.session.runtime.grants:
             raise GrantDenied(
                 f"{name} holds no grant in mesh {context.mesh}, so nobody answers it",

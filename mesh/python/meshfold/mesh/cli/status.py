@@ -22,7 +22,7 @@ def status(call: Call) -> None:
 
     Example: meshfold status
     """
-    document = call.run(_status)
+    document = call.run(_status, needs_keys=False)
     call.emit(document, _wrapped if sys.stdout.isatty() else _lines)
     control = next(group for group in document["groups"] if group["group"] == GROUP)
     holds = control["leader"] is not None and not document["problems"]

@@ -94,6 +94,7 @@ _OTHER: Final = frozenset(
         "MESHFOLD_CONTEXT",
         "MESHFOLD_CONTEXTS",
         "MESHFOLD_JOIN_TOKEN",
+        "MESHFOLD_INVITE_NATS",
         "MESHFOLD_CONFIG",
         "MESHFOLD_PASSPHRASE_FILE",
     }

@@ -6,11 +6,15 @@ broker.json      operator and account JWTs; public
 revoked.json     logins that the broker refuses
 issuer/          keys of the online issuer, its certificate and delegation
 invites/         one file for each join token
+grace            the grace period of a new mesh in ms, if it is not the default
+
+Every voter has such a folder. The keys that sign identities and grants are its own; the rest is the same at all voters.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -24,7 +28,8 @@ from meshfold.mesh.broker import BrokerAccounts, Permissions, account_update_sub
 from meshfold.mesh.files import write_private
 from meshfold.mesh.transport import Login
 from meshfold.security import Authority, Issuer, seal_secret, unseal_secret
-from meshfold.security.keys import load_secret, save_secret
+from meshfold.security.keys import destroy, load_secret, save_secret
+from meshfold.security.policy_record import GRACE_MS
 
 __all__ = ("AuthorityFolder", "RootLock")
 
@@ -38,6 +43,16 @@ OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
 #: Logins of retired nodes issued before this time are refused, which is all of them. Seconds since 1970.
 FOR_GOOD_S: Final = 2**40
+#: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
+_OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
+_COPIED: Final = (
+    "cluster",
+    "broker.json",
+    "issuer/account.key",
+    f"issuer/{OPERATOR_KEY}",
+    f"issuer/{SYSTEM_KEY}",
+    "root.sealed",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +178,54 @@ class AuthorityFolder:
         folder = cls(path, issuer, accounts, load_secret(path / "issuer" / "account.key"))
         folder._read_revoked()
         return folder
+
+    def files_for_voter(self, root: Authority, now_ms: int) -> dict[str, bytes]:
+        """Generate the issuer of another voter. Return the files of its folder, for `install`. They include private keys."""
+        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_MS)
+        own = {f"issuer/{name}": content for name, content in issuer.files().items()}
+        return own | {name: (self.path / name).read_bytes() for name in _COPIED}
+
+    @classmethod
+    def install(cls, path: Path, files: Mapping[str, bytes]) -> AuthorityFolder:
+        """Write the folder of a new voter. An issuer that is there is replaced. It is on disk on return.
+
+        :raises OSError: if it cannot be written; call this again
+        :raises ConfigError: if the files cannot be used
+        """
+        for folder in (path, path / "issuer", path / "invites"):
+            folder.mkdir(exist_ok=True, mode=0o700)
+        for name in (*(f"issuer/{one}" for one in _OWN), *_COPIED):
+            write_private(path / name, files[name])
+        return cls.open(path)
+
+    @staticmethod
+    def erase(path: Path) -> None:
+        """Overwrite the keys of a former voter, and remove its folder if it exists."""
+        for secret in (path / "root.sealed", *path.glob("issuer/*.key")):
+            destroy(secret)
+        shutil.rmtree(path, ignore_errors=True)
+
+    def reload_issuer(self) -> None:
+        """Read the issuer again, which another process may have renewed.
+
+        :raises ConfigError: if it cannot be read
+        """
+        self.issuer = Issuer.load(self.path / "issuer")
+
+    def first_grace_ms(self) -> int:
+        """The grace period with which the mesh was created."""
+        path = self.path / "grace"
+        return int(path.read_bytes()) if path.exists() else GRACE_MS
+
+    def dump_revoked(self) -> bytes:
+        """The revoked logins, for the control log."""
+        return msgspec.json.encode(self._revoked)
+
+    def load_revoked(self, raw: bytes) -> None:
+        """Replace the revoked logins by those of the control log, and write accounts that refuse them."""
+        write_private(self.path / "revoked.json", raw)
+        self._read_revoked()
+        self.revoke_logins(self.revocations_seen, {}, 0)
 
     def _read_revoked(self) -> None:
         """Read the revocations, which another process may have changed."""

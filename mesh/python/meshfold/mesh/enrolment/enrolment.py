@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -22,11 +22,13 @@ class EnrolmentStore(Protocol):
         """What the node remembers over its restarts."""
         ...
 
-    def login(self, subjects: Subjects, now_ms: Callable[[], int]) -> Login:
+    def login(
+        self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
+    ) -> Login:
         """The login for the broker. Its JWT is read at each connect, so that a renewed one is used from then on."""
         ...
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str) -> bool:
+    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
         """Save what a voter sent. Return whether the next login has other rights than the last."""
         ...
 

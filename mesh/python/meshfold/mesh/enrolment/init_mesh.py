@@ -26,11 +26,13 @@ from meshfold.mesh.enrolment.local_enrolment import (
     sign_login,
 )
 from meshfold.mesh.enrolment.member_folder import MemberFile
+from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
 from meshfold.mesh.files import write_private
 from meshfold.mesh.folders import state_folder
 from meshfold.mesh.subjects import Subjects
 from meshfold.mesh.transport import check_urls
-from meshfold.security import AT_ONCE, Identity
+from meshfold.security import AT_ONCE, Authority, Identity
+from meshfold.security.voter_list import Voter, VoterList
 
 __all__ = ("NewMesh", "init_mesh")
 
@@ -61,13 +63,15 @@ def init_mesh(
     url: str,
     server_config: Path | None = None,
     if_missing: bool = False,
+    grace_ms: int | None = None,
 ) -> NewMesh:
     """Create a mesh in `folder`: its authority, the identities of its voters, and a context.
 
     Also writes `nats-server.conf`, with which a nats-server accepts the logins of this mesh. For each voter but the first it
     writes the folder of a joined node to `voters/NAME`, which is to be moved to the voter's machine.
 
-    :param voters: names of the voters; the first runs from `folder` and holds the issuer
+    :param voters: names of the voters; the first runs from `folder`. Each gets an issuer of its own
+    :param grace_ms: how long routes keep working without a voter; None for the default. An existing mesh keeps its own
     :param url: the server's URL for the nodes
     :param server_config: path of that configuration instead, readable for everybody: nothing in it is secret
     :param if_missing: accept an existing mesh, complete it if its creation was interrupted, and renew its issuer if less
@@ -97,7 +101,10 @@ def init_mesh(
     if there and opened.due(now_ms):
         opened.renew(lock, now_ms)
     folder.chmod(0o700)
-    context = _context(folder, opened, mesh, voters, url, now_ms)
+    context = _context(folder, opened, lock, mesh, voters, url, now_ms)
+    if grace_ms is not None:
+        for path in (authority, *folder.glob(f"{VOTERS}/*/authority")):
+            write_private(path / "grace", b"%d" % grace_ms)
     conf = (
         "# A nats-server that takes the logins of this mesh: nats-server -c nats-server.conf\n"
         "# Nothing in here is secret.\n"
@@ -122,7 +129,13 @@ def _port_of(url: str) -> int:
 
 
 def _context(
-    folder: Path, authority: AuthorityFolder, mesh: str, voters: Sequence[str], url: str, now_ms: int
+    folder: Path,
+    authority: AuthorityFolder,
+    lock: RootLock,
+    mesh: str,
+    voters: Sequence[str],
+    url: str,
+    now_ms: int,
 ) -> Context:
     """Return the context of the folder, or create one with the identities of the voters."""
     if (folder / "context.json").exists():
@@ -143,9 +156,24 @@ def _context(
     context = Context(mesh, authority.cluster, url, folder, authority.path, tuple(raws), 0, time.time_ns())
     for name in voters[1:]:
         _write_voter_folder(folder / VOTERS / escape_token(name), authority, context, now_ms)
+    if len(voters) > 1:
+        _write_issuers(authority, authority.root(lock), context, now_ms)
     # Written last: its presence says that the mesh is complete.
     context.save(link=False)
     return context
+
+
+def _write_issuers(authority: AuthorityFolder, root: Authority, context: Context, now_ms: int) -> None:
+    """Give each further voter an issuer, and every voter the first voter list."""
+    first, *others = map(Identity.parse, context.voters)
+    voters = {context.state_dir: Voter(first, authority.issuer.certificate)}
+    for identity in others:
+        folder = context.state_dir / VOTERS / escape_token(identity.name)
+        own = AuthorityFolder.install(folder / "authority", authority.files_for_voter(root, now_ms))
+        voters[folder] = Voter(identity, own.issuer.certificate)
+    state = VoterState(VoterList.propose(root, 0, (), voters.values(), now_ms).encode())
+    for folder in voters:
+        write_private(folder / VOTER_LIST_FILE, state.encode())
 
 
 def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Context, now_ms: int) -> None:

@@ -2,12 +2,16 @@
 
 There is one file for each token, named by its id. A token is bound to the first valid request: that request gets the same
 answer until the token expires, and any other is refused. The token of a fleet is bound to a fixed number of requests.
+
+A token can be made and withdrawn here while no voter runs. The voters copy that to the control log, which decides about its uses.
 """
 
 from __future__ import annotations
 
+import hmac
 import os
 import time
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -27,6 +31,8 @@ KEPT_MS: Final = 30 * 86_400_000
 #: Nodes that one token may admit. Each is stored with its answer.
 USES_MAX: Final = 1000
 ROLES: Final = ("node", "operator")
+#: Appended to the name of a withdrawn token's file.
+WITHDRAWN: Final = ".withdrawn"
 
 
 class Admission(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -44,6 +50,8 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
     capabilities: list[tuple[int, str]]
     uses: int = 1
     admissions: list[Admission] = []
+    #: further owners whose routes the new node may own
+    owners: tuple[str, ...] = ()
 
     def admission(self, body: bytes) -> Admission | None:
         """The admission of the request with this body, if it used the token."""
@@ -73,6 +81,7 @@ class Invites:
         expires_ms: int,
         site: str = "local",
         uses: int = 1,
+        owners: tuple[str, ...] = (),
     ) -> JoinToken:
         """Create a token for a node of that name, or for `uses` nodes whose names begin with it.
 
@@ -82,7 +91,7 @@ class Invites:
             raise ConfigError(f"a token for {uses} nodes", fix=f"1 to {USES_MAX}", item="--uses")
         if sum(1 for _ in self._folder.glob("*")) >= INVITES_MAX:
             self._prune(time.time_ns() // 1_000_000)
-        if sum(1 for _ in self._folder.glob("*")) >= INVITES_MAX:
+        if sum(not path.suffix for path in self._folder.glob("*")) >= INVITES_MAX:
             raise ConfigError(
                 f"more than {INVITES_MAX} invites",
                 fix="withdraw some: meshfold invite --list, --withdraw ID",
@@ -104,7 +113,7 @@ class Invites:
         key = os.urandom(32)
         token = msgspec.structs.replace(token, login_key=key, login_jwt=self._login(token, key, site))
         capability_list = [(int(capability.actions), capability.pattern) for capability in capabilities]
-        self.save(Invite(token, capability_list, uses))
+        self.save(Invite(token, capability_list, uses, owners=owners))
         return token
 
     def _login(self, token: JoinToken, key: bytes, site: str) -> str:
@@ -127,6 +136,18 @@ class Invites:
         :raises ConfigError: if its file is damaged
         """
         path = self._folder / token_id.hex()
+        return None if path.with_suffix(WITHDRAWN).exists() else self._read(path)
+
+    def find_withdrawn(self, token_id: bytes) -> Invite | None:
+        """Return the invite of a token that was withdrawn here, or None. Raises as `find`."""
+        return self._read(self._folder / f"{token_id.hex()}{WITHDRAWN}")
+
+    def ids(self) -> set[bytes]:
+        """The ids of all tokens, including withdrawn ones."""
+        return {bytes.fromhex(path.name[:32]) for path in self._folder.glob("[0-9a-f]" * 32 + "*")}
+
+    @staticmethod
+    def _read(path: Path) -> Invite | None:
         try:
             return msgspec.msgpack.decode(path.read_bytes(), type=Invite)
         except FileNotFoundError:
@@ -150,21 +171,28 @@ class Invites:
 
         :raises ConfigError: if no token matches, or several do
         """
-        found = [one for one in self.all() if one.token.id.hex().startswith(beginning)]
-        if len(found) != 1 or not beginning:
-            raise ConfigError(
-                f"{beginning!r} names {len(found)} tokens",
-                fix="`meshfold invite --list` shows them",
-                item="--withdraw",
-            )
-        (self._folder / found[0].token.id.hex()).unlink(missing_ok=True)
-        return found[0]
+        found = named(self.all(), beginning)
+        path = self._folder / found.token.id.hex()
+        write_private(path.with_suffix(WITHDRAWN), path.read_bytes())
+        path.unlink(missing_ok=True)
+        return found
+
+    def offer(self, token_id: bytes) -> dict[str, str]:
+        """Return the arguments of the query `invite_put`, which gives a token to the other voters."""
+        encoded = msgspec.msgpack.encode(self.find(token_id))
+        return {"invite": encoded.hex(), "proof": self.proof(encoded).hex()}
+
+    def proof(self, encoded: bytes) -> bytes:
+        """Return a proof for other voters that an encoded invite comes from the folder of a voter."""
+        key = self._authority.issuer.enrol_private.private_bytes_raw()
+        return hmac.digest(key, b"MF1 invite\0" + encoded, "sha256")
 
     def _prune(self, now_ms: int) -> None:
         """Delete tokens that expired long ago."""
-        for one in self.all():
-            if one.token.expires_ms + KEPT_MS < now_ms:
-                (self._folder / one.token.id.hex()).unlink(missing_ok=True)
+        for path in list(self._folder.iterdir()):
+            one = self._read(path) if path.suffix in ("", WITHDRAWN) else None
+            if one is not None and one.token.expires_ms + KEPT_MS < now_ms:
+                path.unlink(missing_ok=True)
 
     def all(self) -> list[Invite]:
         """Every invite, in the order of expiry."""
@@ -172,6 +200,21 @@ class Invites:
             self.find(bytes.fromhex(path.name)) for path in self._folder.iterdir() if len(path.name) == 32
         ]
         return sorted((one for one in found if one is not None), key=lambda one: one.token.expires_ms)
+
+
+def named(invites: list[Invite], beginning: str) -> Invite:
+    """Return the invite whose id begins so.
+
+    :raises ConfigError: if no token matches, or several do
+    """
+    found = [one for one in invites if one.token.id.hex().startswith(beginning)]
+    if len(found) != 1 or not beginning:
+        raise ConfigError(
+            f"{beginning!r} names {len(found)} tokens",
+            fix="`meshfold invite --list` shows them",
+            item="--withdraw",
+        )
+    return found[0]
 
 
 def describe(invite: Invite, now_ms: int) -> dict[str, object]:
@@ -187,5 +230,6 @@ def describe(invite: Invite, now_ms: int) -> dict[str, object]:
         "expires_ms": token.expires_ms,
         "state": state,
         "uses": invite.uses,
+        "owners": list(invite.owners),
         "used": len(invite.admissions),
     }

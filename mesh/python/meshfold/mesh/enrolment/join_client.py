@@ -17,6 +17,7 @@ from meshfold.mesh.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.enrolment.grant_files import save_grants
 from meshfold.mesh.enrolment.member_folder import MemberFile, MemberFolder
 from meshfold.mesh.enrolment.restart_state import RestartState
+from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE
 from meshfold.mesh.files import write_private
 from meshfold.mesh.folders import state_folder
 from meshfold.mesh.subjects import Subjects
@@ -29,6 +30,8 @@ from meshfold.security.join import JoinToken, check_answer_signature, new_body, 
 __all__ = ("JoinDocument", "join", "join_over")
 
 _log = logging.getLogger("meshfold.mesh")
+#: The first requests time out sooner than `ASK_S`: only the leading voter answers, and there may be an election.
+FIRST_ASK_S: Final = 0.6
 ASK_S: Final = 2.0
 TRIES_MAX: Final = 10
 RETRY_S: Final = 0.5
@@ -42,6 +45,8 @@ class JoinDocument(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     grants: list[bytes]
     login_jwt: str
     narrow_jwt: str = ""
+    #: an encoded `VoterState`
+    voter_state: bytes = b""
 
 
 async def join(
@@ -58,7 +63,7 @@ async def join(
     :param login: a login for servers that do not know the JWTs of this mesh
     :param url: the server's URL, instead of the token's
     :param tls: for servers whose certificate is signed by a private authority
-    :param wait_s: seconds to wait for a server that cannot be reached
+    :param wait_s: seconds to wait for a server that cannot be reached, and for voters that do not answer
     :raises ConfigError: if the token is malformed, expired, used or altered, or the folder cannot be used
     :raises TransportClosed: if the server cannot be reached
     :raises TransportTimeout: if no issuer answers
@@ -89,9 +94,16 @@ async def join(
         login=chosen,
         inbox_prefix=Subjects(token.cluster).enrol_inbox(token.id),
     )
+    end = time.monotonic() + wait_s
     await _connect(transport, token, url or token.url, wait_s)
     try:
-        return await join_over(transport, token, folder, url)
+        while True:
+            try:
+                return await join_over(transport, token, folder, url)
+            except TransportTimeout as error:
+                if time.monotonic() >= end:
+                    raise
+                _log.warning("%s; asking again", error.what)
     finally:
         await transport.close()
 
@@ -124,9 +136,10 @@ async def join_over(
     asked_ms = 0 if begun else int(time.time() * 1000)
     subject = Subjects(token.cluster).enrol(token.id)
     last: Exception = TransportTimeout("nobody answers", subject=subject, timeout_s=ask_s)
-    for _ in range(TRIES_MAX):
+    for attempt in range(1, TRIES_MAX + 1):
+        timeout_s, next_at = min(ask_s, attempt * FIRST_ASK_S), time.monotonic() + retry_s
         try:
-            answer = await transport.request(subject, seal_request(body, token), timeout_s=ask_s)
+            answer = await transport.request(subject, seal_request(body, token), timeout_s=timeout_s)
             return await asyncio.to_thread(_accept, answer.data, token, keys, body, folder, url, asked_ms)
         except ConfigError:
             # The issuer refused, as the MAC proves: asking again would not help.
@@ -135,7 +148,7 @@ async def join_over(
         except (TransportTimeout, FrameRejected) as error:
             # An answer that is not authentic means nothing; the issuer may still answer.
             last = error
-            await asyncio.sleep(retry_s)
+            await asyncio.sleep(max(0.0, next_at - time.monotonic()))
     if isinstance(last, FrameRejected) and last.reason == "member":
         raise ConfigError(
             "the answer says that this token is unknown; such an answer is not authenticated",
@@ -238,6 +251,8 @@ def _accept(
     write_private(folder / "login.jwt", document.login_jwt.encode())
     if document.narrow_jwt:
         write_private(folder / "narrow.jwt", document.narrow_jwt.encode())
+    if document.voter_state:
+        write_private(folder / VOTER_LIST_FILE, document.voter_state)
     if url:
         member = msgspec.structs.replace(member, url=url)
     # Written last: its presence says that the node has joined.

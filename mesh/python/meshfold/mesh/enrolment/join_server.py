@@ -1,7 +1,7 @@
 """The issuer's side of joining: answers join requests on the enrolment subject.
 
 A request is hostile until it proves that it knows the token's secret. Work is bounded: at most `REQUESTS_MAX` requests at
-once, fewer of one token, and one file read for each. An answer is on disk before it is sent. It is only sent to the inbox of
+once, fewer of one token, and one file read for each. An answer is recorded before it is sent. It is only sent to the inbox of
 its token.
 """
 
@@ -10,25 +10,27 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NotLeader
 from meshfold.core.model.registry import Action
-from meshfold.core.ports import Message, Transport
+from meshfold.core.ports import Message, Subscribed, Transport
 from meshfold.mesh.clocks import HybridClock
 from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.enrolment.invites import Admission, Invite, Invites
+from meshfold.mesh.enrolment.invites import Admission, Invite
 from meshfold.mesh.enrolment.join_client import JoinDocument
 from meshfold.mesh.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
     capabilities_for,
     narrow_login,
+    ownership_of,
     sign_login,
 )
 from meshfold.mesh.enrolment.member_folder import MemberFile
+from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.subjects import Subjects
 from meshfold.security import AT_ONCE, Capability, Grant, Identity
 from meshfold.security.join import (
@@ -39,7 +41,7 @@ from meshfold.security.join import (
     seal_refusal,
 )
 
-__all__ = ("JoinServer",)
+__all__ = ("JoinServer", "Registry")
 
 #: Requests that are worked on at once: of all tokens, and of one.
 REQUESTS_MAX: Final = 16
@@ -47,12 +49,32 @@ REQUESTS_EACH_MAX: Final = 2
 REQUEST_BYTES_MAX: Final = 4096
 
 
-class JoinServer:
-    """Admits nodes that hold a join token.
+class Registry(Protocol):
+    """What a join server needs to know of the mesh, and where it records whom it admits."""
 
-    :param admitted: called with each new identity and its grants
-    :param check_name: called with a name and a public key; raises ConfigError if another member has the name
-    """
+    async def find(self, token_id: bytes) -> Invite | None:
+        """Return the invite of a token with all its uses, or None. Raises `NotLeader` if another server answers."""
+        ...
+
+    async def record(self, invite: Invite, admission: Admission) -> None:
+        """Record the next use of an invite durably. Raises a `MeshfoldError` if it is not recorded."""
+        ...
+
+    async def register(self, identity: Identity, grants: list[Grant]) -> None:
+        """Record an admitted node. It is called again if the node repeats its request."""
+        ...
+
+    def check_name(self, name: str, node_pub: bytes) -> None:
+        """Raise `ConfigError` if another member has the name."""
+        ...
+
+    def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
+        """Return the identity records of the voters, and their list."""
+        ...
+
+
+class JoinServer:
+    """Admits nodes that hold a join token."""
 
     def __init__(
         self,
@@ -62,28 +84,17 @@ class JoinServer:
         clock: HybridClock,
         *,
         url: str,
-        voters: tuple[bytes, ...],
+        registry: Registry,
         reject: Callable[[str, str], None],
-        admitted: Callable[[Identity, list[Grant]], None],
-        check_name: Callable[[str, bytes], None],
     ) -> None:
         self._authority = authority
-        self._invites = Invites(authority)
+        self._registry = registry
         self._transport = transport
         self._subjects = subjects
         self._clock = clock
         self._url = url
-        self._voters = voters
-        self._check_name = check_name
-        loop = asyncio.get_running_loop()
-
-        def rejected(reason: str, where: str) -> None:
-            loop.call_soon_threadsafe(reject, reason, where)
-
-        def noted(identity: Identity, grants: list[Grant]) -> None:
-            loop.call_soon_threadsafe(admitted, identity, grants)
-
-        self._reject, self._admitted = rejected, noted
+        self._reject = reject
+        self._subscription: Subscribed | None = None
         self._answering = asyncio.Lock()
         self._jobs = BackgroundTasks()
         #: requests that are worked on, by the id of their token
@@ -91,7 +102,7 @@ class JoinServer:
 
     async def start(self) -> None:
         """Subscribe. The broker has confirmed the subscription on return."""
-        await self._transport.subscribe(self._subjects.every("e"), self._on_message)
+        self._subscription = await self._transport.subscribe(self._subjects.every("e"), self._on_message)
 
     def _on_message(self, message: Message) -> None:
         try:
@@ -133,24 +144,26 @@ class JoinServer:
         try:
             # One at a time: the use of a token is on disk before the next request is checked.
             async with self._answering:
-                answer = await asyncio.to_thread(self.answer, message.data)
+                answer = await self.answer(message.data)
+        except NotLeader:
+            return
         except FrameRejected as error:
             self._reject(error.reason, message.subject)
             return
-        except ConfigError:
-            # Nothing was written, so no answer is sent. The node asks again.
+        except MeshfoldError:
+            # It may not be recorded, so no answer is sent. The node asks again.
             self._reject("limit", message.subject)
             return
         if message.reply:
             await self._transport.publish(message.reply, answer)
 
-    def answer(self, data: bytes) -> bytes:
+    async def answer(self, data: bytes) -> bytes:
         """Answer one request.
 
         :raises FrameRejected: if the request gets no answer
-        :raises ConfigError: if the answer could not be written
+        :raises MeshfoldError: as the registry
         """
-        invite = self._invites.find(data[:16])
+        invite = await self._registry.find(data[:16])
         if invite is None:
             self._reject("member", "join request with an unknown token")
             return UNKNOWN_ANSWER
@@ -178,12 +191,24 @@ class JoinServer:
             return seal_refusal(code, text, token, request.body)
         if admission is None:
             try:
-                self._check_name(token.node_name(request.node_pub), request.node_pub)
+                self._registry.check_name(token.node_name(request.node_pub), request.node_pub)
             except ConfigError as error:
                 self._reject("member", f"token of {token.name}")
                 return seal_refusal("name", f"{error.what}; {error.fix}", token, request.body)
             admission = self._admit(invite, request)
-        return seal_answer(admission.document, token, request, self._authority.issuer)
+            await self._registry.record(invite, admission)
+        document = msgspec.msgpack.decode(admission.document, type=JoinDocument)
+        await self._registry.register(
+            Identity.parse(document.identity), list(map(Grant.parse, document.grants))
+        )
+        return seal_answer(self._with_our_certificate(document), token, request, self._authority.issuer)
+
+    def _with_our_certificate(self, document: JoinDocument) -> bytes:
+        """Encode a document that another voter may have made. The first certificate is that of the issuer which signs the answer."""
+        certificates = dict.fromkeys((self._authority.issuer.certificate.raw, *document.member.certificates))
+        member = msgspec.structs.replace(document.member, certificates=tuple(certificates))
+        state = self._registry.voters()[1].encode()
+        return msgspec.msgpack.encode(msgspec.structs.replace(document, member=member, voter_state=state))
 
     def _capabilities(self, invite: Invite, name: str) -> list[Capability]:
         """The capabilities of the new node. In a fleet they depend on its name, which was not known when the token was made."""
@@ -203,19 +228,20 @@ class JoinServer:
             not_before_ms=now_ms,
             not_after_ms=now_ms + IDENTITY_MS,
         )
-        grants: list[Grant] = []
-        if capabilities := self._capabilities(invite, name):
-            grants.append(
-                issuer.issue_grant(
-                    identity.node_pub,
-                    capabilities,
-                    not_before_ms=AT_ONCE,
-                    not_after_ms=now_ms + GRANT_MS,
-                    policy_epoch=0,
-                )
+        grants = [
+            issuer.issue_grant(
+                identity.node_pub,
+                capabilities,
+                not_before_ms=AT_ONCE,
+                not_after_ms=now_ms + GRANT_MS,
+                policy_epoch=0,
             )
-        login = sign_login(self._authority, identity, grants, self._subjects, self._voters, now_ms)
-        narrow = narrow_login(self._authority, identity, self._subjects, self._voters)
+            for capabilities in (self._capabilities(invite, name), *map(ownership_of, invite.owners))
+            if capabilities
+        ]
+        voters, _ = self._registry.voters()
+        login = sign_login(self._authority, identity, grants, self._subjects, voters, now_ms)
+        narrow = narrow_login(self._authority, identity, self._subjects, voters)
         trust = issuer.trust
         document = JoinDocument(
             member=MemberFile(
@@ -226,18 +252,17 @@ class JoinServer:
                 identity_root=trust.identity_root,
                 grant_root=trust.grant_root,
                 certificates=trust.certificates,
-                voters=self._voters,
+                voters=voters,
             ),
             identity=identity.raw,
             grants=[grant.raw for grant in grants],
             login_jwt=login,
             narrow_jwt=narrow,
         )
-        admission = Admission(request.body, msgspec.msgpack.encode(document))
-        self._invites.save(msgspec.structs.replace(invite, admissions=[*invite.admissions, admission]))
-        self._admitted(identity, grants)
-        return admission
+        return Admission(request.body, msgspec.msgpack.encode(document))
 
     async def close(self) -> None:
         """Stop answering."""
+        if self._subscription is not None:
+            await self._subscription.close()
         await self._jobs.close()

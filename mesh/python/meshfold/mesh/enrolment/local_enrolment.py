@@ -51,32 +51,31 @@ VOTERS_MAX = 7
 class LocalStore:
     """Stores an enrolment beside the authority, which signs its logins. Implements `EnrolmentStore`."""
 
-    def __init__(
-        self, authority: AuthorityFolder, folder: Path, keys: NodeKeys, voters: tuple[bytes, ...]
-    ) -> None:
+    def __init__(self, authority: AuthorityFolder, folder: Path, keys: NodeKeys) -> None:
         self._authority = authority
         self._folder = folder
         self._restart_state = RestartState(folder)
         self._keys = keys
-        self._voters = voters
 
     @property
     def restart_state(self) -> RestartState:
         """What the node remembers over its restarts."""
         return self._restart_state
 
-    def login(self, subjects: Subjects, now_ms: Callable[[], int]) -> Login:
+    def login(
+        self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
+    ) -> Login:
         """A login that is signed anew at each connect."""
         identity = read_identity(self._folder)
         assert identity is not None
         return Login(
             jwt=lambda: sign_login(
-                self._authority, identity, read_grants(self._folder), subjects, self._voters, now_ms()
+                self._authority, identity, read_grants(self._folder), subjects, voters(), now_ms()
             ),
             sign=self._keys.login_sign,
         )
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str) -> bool:
+    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
         """Save grants. Return whether any was new."""
         return save_grants(self._folder, grants)
 
@@ -92,6 +91,16 @@ class LocalStore:
         disable_grants(self._folder, hashes)
 
 
+def extension_ms(grace_ms: int) -> int:
+    """How much longer than usual logins and grants have to be valid, so that they outlast a grace period."""
+    return max(0, grace_ms - LOGIN_S * 1000 // 2)
+
+
+def operator_of(issuer_pub: bytes) -> str:
+    """The name under which commands run at a voter that joined. `operator` belongs to the folder where the mesh was made."""
+    return f"{OPERATOR}-{issuer_pub.hex()[:12]}"
+
+
 def sign_login(
     authority: AuthorityFolder,
     identity: Identity,
@@ -99,13 +108,14 @@ def sign_login(
     subjects: Subjects,
     voters: Sequence[bytes],
     now_ms: int,
+    grace_ms: int = 0,
 ) -> str:
-    """Sign a login with the permissions of the grants, valid for a day."""
+    """Sign a login with the permissions of the grants. It is valid for a day, or longer to outlast the grace period."""
     return authority.mint_login(
         identity.login_pub,
         name=identity.name,
         permissions=permissions(identity, grants, subjects, voters),
-        expires_s=now_ms // 1000 + LOGIN_S,
+        expires_s=(now_ms + extension_ms(grace_ms)) // 1000 + LOGIN_S,
     )
 
 
@@ -187,14 +197,18 @@ def capabilities_for(name: str, *, operator: bool = False) -> tuple[Capability, 
     everywhere = reading | Action.LEAD
     if name == OPERATOR or operator:
         everywhere |= Action.DEBUG_READ | Action.REPLAY_READ | Action.KEY_ADMIN
+    return (Capability(everywhere, ">"), *ownership_of(name))
+
+
+def ownership_of(name: str) -> tuple[Capability, ...]:
+    """The capabilities to own every route whose owner token is this name."""
     owner = escape_token(name)
-    owned = tuple(
+    return tuple(
         Capability(Action.OWN, f"{plane}.{layer}.{owner}.>")
         for plane in PLANES
         for layer in LAYERS
         if layer != "shadow" or plane == "write"
     )
-    return (Capability(everywhere, ">"), *owned)
 
 
 def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
@@ -205,7 +219,9 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
     assert context.authority_dir is not None
     authority = AuthorityFolder.open(context.authority_dir)
     keys, identity = local_identity(authority, context.state_dir / "nodes", name, now_ms, ("node",))
-    capabilities = capabilities_for(name)
+    capabilities = capabilities_for(
+        name, operator=name == operator_of(authority.issuer.certificate.identity_pub)
+    )
     folder = context.state_dir / "nodes" / escape_token(name)
     # The same grant is used at each start, so that revoking it has an effect.
     own = folder / "local.grant"
@@ -221,7 +237,7 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
             policy_epoch=0,
         )
         write_private(own, grant.raw)
-    store = LocalStore(authority, folder, keys, context.voters)
+    store = LocalStore(authority, folder, keys)
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
 
 

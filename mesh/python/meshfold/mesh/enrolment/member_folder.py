@@ -6,19 +6,23 @@ identity, *.grant             issued by the mesh
 login.jwt                     login for the broker, replaced before it ends
 narrow.jwt                    login that can only ask the voters for a new one, for when the other ended or was revoked
 member.json                   mesh, cluster, servers, site, roots, issuers, voters
+authority/                    only at a voter: its issuer
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.context import Context
+from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
 from meshfold.mesh.enrolment.enrolment import Enrolment
 from meshfold.mesh.enrolment.grant_files import disable_grants, read_grants, read_identity, save_grants
+from meshfold.mesh.enrolment.local_enrolment import sign_login
 from meshfold.mesh.enrolment.restart_state import RestartState
 from meshfold.mesh.files import write_private
 from meshfold.mesh.subjects import Subjects
@@ -125,22 +129,31 @@ class MemberFolder:
             )
         return Enrolment(self.keys, identity, grants, self.file.trust(), self.file.voters, self)
 
-    def login(self, subjects: Subjects, now_ms: Callable[[], int]) -> Login:
-        """The stored logins. They are read at each connect."""
+    def login(
+        self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
+    ) -> Login:
+        """The stored logins. They are read at each connect. A voter signs its own, so it needs no other voter to start."""
         narrow = self.path / "narrow.jwt"
+
+        def jwt() -> str:
+            with contextlib.suppress(ConfigError):
+                authority, own = AuthorityFolder.open(self.path / "authority"), self.enrolment()
+                return sign_login(authority, own.identity, own.grants, subjects, voters(), now_ms())
+            return (self.path / "login.jwt").read_text()
+
         return Login(
-            jwt=(self.path / "login.jwt").read_text,
+            jwt=jwt,
             narrow=narrow.read_text if narrow.exists() else None,
             sign=self.keys.login_sign,
         )
 
-    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str) -> bool:
+    def save(self, grants: Iterable[Grant], trust: Trust, login_jwt: str, grace_s: int = 0) -> bool:
         """Save what a voter sent. Return whether the next login has other rights than the last.
 
         :raises FrameRejected: if the login is a bearer token, has no end, or ends too late; nothing was saved then
         """
         if login_jwt:
-            check_login(login_jwt)
+            check_login(login_jwt, grace_s)
         changed = save_grants(self.path, grants)
         if trust.certificates != self.file.certificates:
             fresh = msgspec.structs.replace(self.file, certificates=trust.certificates)

@@ -29,8 +29,11 @@ def permissions(
     identity: Identity, grants: Iterable[Grant], subjects: Subjects, voters: Sequence[bytes] = ()
 ) -> Permissions:
     """Return the permissions of a node: its own inbox and key subject, and what its grants name."""
-    publish: set[str] = set()
+    # These name no voter, so a login still finds the voters after all of them were replaced.
+    publish = {subjects.voter_queries(None), subjects.voter_list_wanted(identity.tag)}
     subscribe = {
+        subjects.voter_list(None),
+        subjects.voter_list(identity.tag),
         f"{subjects.inbox(identity.tag)}.>",
         subjects.node("k", identity.tag),
         subjects.node("q", identity.tag),
@@ -48,13 +51,11 @@ def permissions(
                 }
     tags = [Identity.parse(voter).tag for voter in voters]
     if identity.tag in tags:
-        # A voter that holds the issuer admits new nodes. Every voter sends keys and the policy.
-        subscribe.add(subjects.every("e"))
+        # Every voter admits new nodes, and sends keys, the policy and the voter list.
+        subscribe |= {subjects.every("e"), subjects.raft(GROUP, identity.tag)}
+        subscribe |= {subjects.voter_queries(identity.tag), subjects.voter_list_wanted(None)}
         publish |= {subjects.every("k"), subjects.node("p", identity.tag)}
-        others = [tag for tag in tags if tag != identity.tag]
-        if others:
-            subscribe.add(subjects.raft(GROUP, identity.tag))
-            publish |= {subjects.raft(GROUP, tag) for tag in others}
+        publish |= {subjects.every("v"), subjects.every("q"), subjects.raft(GROUP, None)}
     if capabilities:
         publish |= {subjects.node("h", identity.tag), subjects.beats_from(identity.tag), subjects.every("q")}
         # Only voters receive all heartbeats. Others receive those of the voters, those sent to them, and their own.
@@ -67,5 +68,5 @@ def permissions(
         # Without a grant a node may query the voters only.
         publish |= {subjects.node("q", tag) for tag in tags}
     # A voter answers the other voters before it has a grant: without its signature nobody gets one.
-    answers = bool(capabilities) or len(tags) > 1 and identity.tag in tags
+    answers = bool(capabilities) or identity.tag in tags
     return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)), allow_responses=answers)

@@ -4,6 +4,8 @@ running     locked while a process runs as this node
 start       start record of the last incarnation (SR1)
 windows     replay windows; present between a clean stop and the next start
 policy      the highest policy record this node has seen (PR1)
+voter-list  the newest voter list, and the certificates of the issuers
+keys        the last key packet, and when a voter was last heard
 wrap        record of the newest wrapping key (WR1)
 shredded    epochs of shreddable routes that this node has confirmed to have erased
 """
@@ -108,8 +110,8 @@ class RestartState:
     def save_policy(self, raw: bytes) -> None:
         """Write a newer policy record soon.
 
-        A power failure may bring back the record before it. That is safe: a starting node asks a voter for the newest one
-        before it accepts or sends anything.
+        A power failure may bring back the record before it. A starting node asks a voter for the newest one, and uses its
+        own only in the grace period.
         """
         if self.writer is not None:
             self.writer.put(self._folder / "policy", raw)

@@ -18,6 +18,7 @@ from typing import Any, Final
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import (
     FrameRejected,
+    GrantDenied,
     GrantRevoked,
     MeshfoldError,
     NoQuorum,
@@ -25,13 +26,14 @@ from meshfold.core.errors import (
     TransportTimeout,
 )
 from meshfold.core.ports import TransportEvent
+from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.records import possession_request
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
-from meshfold.security import Grant, Identity, PolicyRecord, prove_possession
+from meshfold.security import Grant, Identity, PolicyRecord, prove_possession, voters_hash
 from meshfold.security.identity import utc
 
 __all__ = ("Credentials",)
@@ -45,6 +47,10 @@ KEYS_ASK_S: Final = 1.0
 KEYS_ASK_S_MAX: Final = 16.0
 #: Seconds that one of several voters waits for a majority.
 VOTERS_WAIT_S: Final = 300.0
+#: Seconds after which a starting node that no voter answers goes on with its saved keys, if the grace period allows that.
+RESUME_S: Final = 3.0
+#: Seconds before the first repetition of a refresh that no voter answered. The pause doubles up to `RETRY_S`.
+AGAIN_S: Final = 0.5
 #: Seconds between two regular refreshes.
 REFRESH_S: Final = 600.0
 #: The same after a failure, or an answer that was only accepted in part: a voter's clock may have been wrong.
@@ -82,14 +88,20 @@ class Credentials:
         #: pause before the next login, if the server refused the last one
         self._refused_s = 0.0
         self._job: asyncio.Task[None] | None = None
+        #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
+        self._again_s = 0.0
+        #: voters and grace period at the last refresh; login and saved keys depend on them
+        self._terms: tuple[bytes, int] | None = None
         runtime.login_current.set()
         runtime.transport.on_event(self._on_transport_event)
         policy_sync.on_policy(self._on_policy)
         responder.answers("granted", self.answer_granted)
         responder.answers("shredded", self.answer_shredded)
 
-    async def begin(self) -> None:
+    async def begin(self, *, needs_keys: bool = True) -> None:
         """Get the first keys. A node without a grant starts without them.
+
+        If no voter answers, a node goes on with the keys of its last run for the rest of the grace period.
 
         :raises TransportTimeout: if the single voter does not answer
         :raises NoQuorum: if no majority of several voters does
@@ -98,8 +110,19 @@ class Credentials:
         if not self._runtime.grants:
             await self._refresh(renew_login=False)
             return
-        if await self._fetch_first():
-            await self._runtime.transport.renew()
+        fetch = self._runtime.loop.create_task(self._fetch_first())
+        try:
+            await asyncio.wait({fetch}, timeout=RESUME_S)
+            if (
+                not fetch.done()
+                and self._terms is None
+                and (self._policy_sync.saved_keys.resume() or not needs_keys)
+            ):
+                self._again_s = AGAIN_S
+            elif await fetch:
+                await self._runtime.transport.renew()
+        finally:
+            await end_jobs((fetch,))
         await self._begin_taking_part()
 
     def start(self) -> None:
@@ -169,7 +192,11 @@ class Credentials:
             "login": True,
             "nonce": nonce,
         }
-        document = await self._voter_client.ask("keys", args, ask_s, self._prove)
+        try:
+            document = await self._voter_client.ask("keys", args, ask_s, self._prove)
+        except (GrantDenied, GrantRevoked):
+            self._policy_sync.saved_keys.erase()
+            raise
         if document.get("nonce") != nonce:
             raise FrameRejected("replay", "the answer to another question")
         return document
@@ -195,6 +222,11 @@ class Credentials:
         it is saved.
         """
         runtime, directory, problems = self._runtime, self._runtime.directory, self._runtime.problems
+        runtime.known_voters.take(VoterState.decode(bytes.fromhex(document["voter_state"])))
+        record = PolicyRecord.parse(bytes.fromhex(document["policy"]))
+        if record.voters != voters_hash(runtime.voters):
+            raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
+        self._terms = record.voters, record.grace_ms
         self._policy_sync.take(bytes.fromhex(document["policy"]), fresh=True)
         self._policy_sync.install(bytes.fromhex(document["packet"]))
         now_ms = runtime.clock.now_ms()
@@ -211,12 +243,12 @@ class Credentials:
             with contextlib.suppress(FrameRejected):
                 runtime.book.add(grant, now_ms)
                 problems.clear(f"grant {grant.hash.hex()[:12]}")
-        certificates = map(bytes.fromhex, document["certificates"])
-        directory.trust = directory.trust.with_certificates(certificates, now_ms)
         for save in renewed:
             await asyncio.to_thread(save)
         try:
-            changed = await asyncio.to_thread(runtime.store.save, fresh, directory.trust, document["login"])
+            changed = await asyncio.to_thread(
+                runtime.store.save, fresh, directory.trust, document["login"], record.grace_ms // 1000
+            )
         except FrameRejected as error:
             # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
             self._incomplete = True
@@ -232,14 +264,18 @@ class Credentials:
         """
         runtime, store, save = self._runtime, self._runtime.store, list[Callable[[], None]]()
         raw = bytes.fromhex(str(document.get("identity", "")))
-        if raw:
+        if raw and raw != runtime.identity.raw:
             identity = runtime.directory.admit(raw)
             if identity.node_pub != runtime.identity.node_pub:
                 raise FrameRejected("member", "another node's identity")
             save.append(partial(store.save_identity, identity, str(document.get("narrow", ""))))
             runtime.identity = identity
         voters = tuple(bytes.fromhex(str(one)) for one in document.get("voters", ()))
-        if voters and voters != tuple(voter.raw for voter in runtime.voters):
+        if (
+            runtime.known_voters.current is None
+            and voters
+            and voters != tuple(voter.raw for voter in runtime.voters)
+        ):
             admitted = [runtime.directory.admit(one) for one in voters]
             if {one.node_pub for one in admitted} != {voter.node_pub for voter in runtime.voters}:
                 raise FrameRejected("member", "other voters")
@@ -251,7 +287,7 @@ class Credentials:
         wake = self._policy_sync.refresh_needed
         while True:
             with contextlib.suppress(TimeoutError):
-                pause_s = RETRY_S if self._incomplete else REFRESH_S
+                pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
                 await asyncio.wait_for(wake.wait(), pause_s if self._runtime.grants else GRANTLESS_S)
             wake.clear()
             renew_login, self._renew_login = self._renew_login, False
@@ -263,6 +299,7 @@ class Credentials:
         """Ask the voters, and log in again if the rights of the login have changed."""
         runtime = self._runtime
         had_grants, self._incomplete = bool(runtime.grants), False
+        again_s, self._again_s = min(max(2 * self._again_s, AGAIN_S), RETRY_S), 0.0
         try:
             changed = await self._install(await self._ask_keys())
             if changed or renew_login:
@@ -270,7 +307,11 @@ class Credentials:
             if runtime.grants:
                 await self._begin_taking_part()
             runtime.problems.clear("keys")
+            if self._misses_copies():
+                self._again_s = again_s
         except MeshfoldError as error:
+            if isinstance(error, TRANSIENT):
+                self._again_s = again_s
             if isinstance(error, GrantRevoked):
                 # A node without grants cannot open the policy that revokes them, so it applies the revocation itself.
                 policy = runtime.book.policy
@@ -286,18 +327,27 @@ class Credentials:
                 with contextlib.suppress(MeshfoldError):
                     await runtime.transport.renew()
 
+    def _misses_copies(self) -> bool:
+        """Whether a grant is from the issuer of a removed voter, and its copy has not arrived yet."""
+        former = {one.grant_pub for one in self._runtime.known_voters.former_issuers()}
+        grants = self._runtime.book.grants_of(self._runtime.identity.tag)
+        lasting = [one.capabilities for one in grants if one.links[-1].issuer_pub not in former]
+        return any(one.capabilities not in lasting for one in grants)
+
     async def _begin_taking_part(self) -> None:
         if not self._takes_part:
             await self._take_part()
             self._takes_part = True
 
     def _on_policy(self, record: PolicyRecord) -> None:
-        """Drop our grants that a newer policy revokes."""
+        """Drop our grants that a newer policy revokes. Refresh if it has other voters or another grace period."""
         runtime = self._runtime
+        if self._job is not None and self._terms != (record.voters, record.grace_ms):
+            self.refresh_soon()
         revoked = [
             grant_hash
             for grant_hash, grant in runtime.grants.items()
-            if any(link.hash in record.revoked for link in grant.links)
+            if any(link.hash in record.revoked or link.issuer_pub in record.revoked for link in grant.links)
         ]
         for grant_hash in revoked:
             del runtime.grants[grant_hash]

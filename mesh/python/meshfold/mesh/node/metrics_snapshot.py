@@ -44,7 +44,7 @@ class MetricsSnapshot:
                 (link.not_after_ms for grant in runtime.grants.values() for link in grant.links),
                 default=None,
             ),
-            "expires_ms": {"identity": runtime.identity.not_after_ms},
+            "expires_ms": {"identity": runtime.identity.not_after_ms, **self._voter.expires_ms},
             "echo_age_s": None if echo_s is None else round(echo_s, 3),
             "members": [
                 {"name": one.name, "alive": one.alive, "age_s": one.age_ms / 1000}

@@ -49,7 +49,7 @@ def _text(path: str | Path | None) -> str | None:
 
 
 def _enrolment(context: Context, name: str) -> Enrolment:
-    if context.authority_dir is not None:
+    if context.authority_dir is not None and name != context.member:
         return enrol_locally(context, name, SystemClock().now()[0] // 1_000_000)
     if name != context.member:
         raise ConfigError(
@@ -81,6 +81,7 @@ class Node:
         *,
         telemetry: TelemetrySettings | None = None,
         quiet: bool = False,
+        needs_keys: bool = True,
         wait_s: float | None = None,
         health_listen: str | None = None,
     ) -> None:
@@ -91,6 +92,7 @@ class Node:
         self._leave_health: Callable[[], None] | None = None
         self._started = False
         self._quiet = quiet
+        self._needs_keys = needs_keys
         if telemetry is None:
             # The operator's nodes are commands: short, many, and not worth tracing.
             telemetry = (
@@ -437,7 +439,7 @@ class Node:
         )
         self._session = session
         try:
-            await session.start(self._wait_s)
+            await session.start(self._wait_s, needs_keys=self._needs_keys)
         except BaseException as error:
             await self._end()
             scope.exit(type(error))

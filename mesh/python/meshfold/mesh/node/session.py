@@ -43,6 +43,7 @@ from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import create_runtime
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.transport.connect import connect_within
+from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.mesh.voter.voter_services import VoterServices
 
 __all__ = ("Session",)
@@ -73,15 +74,16 @@ class Session:
 
         requester = self.requester = Requester(runtime)
         responder = self.responder = Responder(runtime)
-        voters = self.voter_client = VoterClient(runtime, requester, responder)
+        policy_sync = self.policy_sync = PolicySync(runtime)
+        voters = self.voter_client = VoterClient(runtime, requester, responder, policy_sync.voter_list)
         clock_check = self.clock_check = ClockCheck(runtime, requester, responder)
         self._voter_watch = VoterWatch(runtime)
 
-        policy_sync = self.policy_sync = PolicySync(runtime)
         self.credentials = Credentials(runtime, responder, voters, policy_sync, self._take_part)
         voter = self.voter = VoterServices(
             runtime, requester, responder, voters, policy_sync, clock_check, bridges, fail=fail
         )
+        self._voter_role = VoterRole(runtime, responder, policy_sync.voter_list, voter)
         policy_sync.on_policy(lambda record: bridges.wake())
 
         contacts = self.contacts = Contacts(runtime, bridges)
@@ -108,10 +110,11 @@ class Session:
         PayloadServer(runtime, responder, policy_sync, bridges.shared)
         self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 
-    async def start(self, wait_s: float | None = None) -> None:
+    async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
         """Connect and take part.
 
         :param wait_s: seconds to wait for a server that cannot be reached. None: a voter waits until it can, others do not wait.
+        :param needs_keys: False for a node that only sends queries; it also starts if no voter answers
         :raises TransportClosed: if the broker cannot be reached
         :raises TransportTimeout: if no voter answers
         :raises MeshfoldError: as the parts raise
@@ -124,11 +127,12 @@ class Session:
             runtime.audit.note(runtime.name, "start", "", True, f"life {runtime.graph.incarnation.hex()}")
         runtime.recorder.start()
         await self._connect(wait_s)
-        await self.voter.open()
+        await self._voter_role.open()
+        await self.policy_sync.voter_list.start()
         if not runtime.quiet:
             # Another process may run as this node. Queries for it are not ours to answer.
             await self.responder.start()
-        await self.credentials.begin()
+        await self.credentials.begin(needs_keys=needs_keys)
         await self.policy_sync.start()
         if persistent:
             runtime.audit.start(runtime.problems)
@@ -136,7 +140,7 @@ class Session:
         if not runtime.quiet:
             self.clock_check.start()
             self._voter_watch.start()
-        await self.voter.start()
+        await self._voter_role.start()
 
     def _is_persistent(self) -> bool:
         """Whether this node keeps state on disk. The operator may run many times at once; only one of them does."""
@@ -176,7 +180,7 @@ class Session:
         await self.clock_check.close()
         await self._voter_watch.close()
         await self.credentials.close()
-        await self.voter.stop()
+        await self._voter_role.stop()
         await self.heartbeats.close()
         await self.heartbeat_receiver.close()
         await self.responder.close()

@@ -1,4 +1,7 @@
-"""Logs a warning when a node hears no majority of the voters, and another one when they are back."""
+"""Logs a warning when a node hears no majority of the voters, and another one when they are back.
+
+While the node runs on its grace period, that is one of its problems, so `meshfold status` shows it.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,10 @@ import logging
 from typing import Final
 
 from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.mesh.runtime.grace import duration_text
+from meshfold.mesh.runtime.policy_sync import POLICY_LATE_MS
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
-from meshfold.security.policy_keeper import GRACE_MS
 
 __all__ = ("VoterWatch",)
 
@@ -43,7 +47,24 @@ class VoterWatch:
     async def _run(self) -> None:
         while True:
             self._check(self._runtime.loop.time())
+            self._report_grace()
             await asyncio.sleep(CHECK_S)
+
+    def _report_grace(self) -> None:
+        runtime = self._runtime
+        age_ms = runtime.policy.age_ms(runtime.clock.mono_ms())
+        if age_ms is None or not runtime.grants or (age_ms < POLICY_LATE_MS and self._away_s is None):
+            runtime.problems.clear("grace")
+            return
+        left_ms = runtime.policy.record.grace_ms - age_ms
+        effect = (
+            f"its grace period ends in {duration_text(left_ms)}; until then a revoked reader may still read its routes"
+            if left_ms > 0
+            else "its grace period has ended, so it sends nothing"
+        )
+        runtime.problems.report(
+            "grace", f"no voter has confirmed the policy for {duration_text(age_ms)}: {effect}"
+        )
 
     def _check(self, now_s: float) -> None:
         runtime = self._runtime
@@ -58,10 +79,10 @@ class VoterWatch:
             self._away_s = None
         elif self._away_s is None and not majority and now_s - self._disconnected_s >= AWAY_S:
             _log.warning(
-                "%s does not hear %s, so nothing new is granted or opened; running bridges stop after %d s",
+                "%s does not hear %s, so nothing is granted or revoked; its routes stop after the grace period of %s",
                 runtime.name,
                 f"the voter{'s' * (len(away) > 1)} {', '.join(away)}",
-                GRACE_MS // 1000,
+                duration_text(runtime.policy.record.grace_ms),
             )
             self._away_s = now_s
 

@@ -167,6 +167,14 @@ class _Explain(TypedDict):
     because: str
 
 
+class _VoterState(TypedDict):
+    certificate: str
+    voter_state: str
+    applied: int | None
+    leads: bool
+    trouble: str
+
+
 class _Page(TypedDict):
     rows: list[dict[str, Any]]
 
@@ -185,6 +193,7 @@ FORMS: Final[dict[str, Any]] = {
     "audit": _Audit,
     "refusals": _Refusals,
     "explain": _Explain,
+    "voter_state": _VoterState,
 }
 _OWNING: Final = (Action.OWN,)
 _READING: Final = (Action.META_READ, Action.PAYLOAD_OPEN)

@@ -45,13 +45,11 @@ class ClockCheck:
     """Compares the clock of one node with others."""
 
     def __init__(self, runtime: Runtime, requester: Requester, responder: Responder) -> None:
-        identity, voters = runtime.identity, runtime.voters
+        identity, self._known_voters = runtime.identity, runtime.known_voters
         self._name, self._tag = identity.name, identity.tag
         self._requester = requester
         self._clock = runtime.clock
         self._directory = runtime.directory
-        self._votes = any(one.tag == identity.tag for one in voters)
-        self._others = [one for one in voters if one.tag != identity.tag]
         self._warned = False
         #: how far our clock was ahead of each other one in the last comparison, ms
         self.offsets: dict[str, int] = {}
@@ -62,6 +60,14 @@ class ClockCheck:
         self._differing: dict[bytes, _Differing] = {}
         self._job: asyncio.Task[None] | None = None
         responder.answers("clock", self.answer)
+
+    @property
+    def _votes(self) -> bool:
+        return self._tag in self._known_voters.by_tag
+
+    @property
+    def _others(self) -> list[Identity]:
+        return [one for one in self._known_voters.voters if one.tag != self._tag]
 
     async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `clock`: the wall clock, and how far it is ahead of most others.

@@ -50,7 +50,7 @@ class MeshElectorate:
 
     async def keep_alive(self, token: Token, timeout_s: float) -> None:
         """Renew the lease once."""
-        args = {"name": token.election, "token": token.number}
+        args = {"name": token.election, "token": token.number, "signer": token.proof[:8].hex()}
         await self._voters.ask_once("election_keep", args, timeout_s)
 
     async def resign(self, token: Token) -> bool:

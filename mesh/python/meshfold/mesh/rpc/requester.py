@@ -53,15 +53,25 @@ class Requester:
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
 
     async def ask(
-        self, recipient: Identity, command: str, args: dict[str, Any], timeout_s: float
+        self,
+        recipient: Identity,
+        command: str,
+        args: dict[str, Any],
+        timeout_s: float,
+        *,
+        as_voter: bool = False,
     ) -> dict[str, Any]:
         """Send a query to a node and return the document of its answer. Raises as `send`.
 
         The document has the form of its command, and contains only what the recipient may know (`answer_checks`).
+
+        :param as_voter: use the subject on which the node answers only while it is a voter, and which every login allows
         """
         runtime = self._runtime
         query = Query(command, args, [grant.raw for grant in runtime.grants.values()])
-        document = await self.send(recipient, query, runtime.subjects.node("q", recipient.tag), timeout_s)
+        subjects, tag = runtime.subjects, recipient.tag
+        subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
+        document = await self.send(recipient, query, subject, timeout_s)
         return check_answer(command, document, recipient, runtime.book)
 
     async def send(

@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.model.registry import FrameKind
+from meshfold.core.ports import Subscribed
 from meshfold.mesh.records import Query
 from meshfold.mesh.rpc.request_listener import RequestListener
 from meshfold.mesh.runtime.runtime import Runtime
@@ -67,6 +68,11 @@ class Responder:
         """Subscribe. The broker has confirmed the subscription on return."""
         subject = self._runtime.subjects.node("q", self._runtime.identity.tag)
         await self._runtime.transport.subscribe(subject, self._listener.take)
+
+    async def listen_as_voter(self) -> Subscribed:
+        """Also answer the queries for this node as a voter, until the subscription is closed."""
+        subject = self._runtime.subjects.voter_queries(self._runtime.identity.tag)
+        return await self._runtime.transport.subscribe(subject, self._listener.take)
 
     async def _work(self, sender: Identity, query: Query) -> dict[str, Any]:
         refusals = self._runtime.refusals

@@ -17,6 +17,7 @@ from meshfold.core.errors import (
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.voter_list_sync import VoterListSync
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import Identity
 
@@ -29,8 +30,9 @@ ASK_S_MAX: Final = 10.0
 #: A voter that has not answered for this time may be dead, so the next one is asked as well.
 SILENT_S: Final = 0.2
 #: Seconds between two rounds while the voters have no leader.
-PAUSE_S: Final = 0.1
+PAUSE_S: Final = 0.04
 PAUSE_S_MAX: Final = 0.8
+PAUSE_GROWTH: Final = 1.3
 #: Errors that pass: a voter is away, or the voters hold an election.
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
@@ -41,13 +43,26 @@ Prove = Callable[[Identity, dict[str, Any], str], dict[str, Any]]
 class VoterClient:
     """Sends queries to the voters of the mesh. If this node is one of them, its own handlers answer without the broker."""
 
-    def __init__(self, runtime: Runtime, requester: Requester, responder: Responder) -> None:
+    def __init__(
+        self, runtime: Runtime, requester: Requester, responder: Responder, voter_list: VoterListSync
+    ) -> None:
         self._runtime = runtime
-        self._voters = runtime.voters
+        #: whether this node's own handlers for voters are there
+        self.answers_itself = False
+        self._voter_list = voter_list
         self._requester = requester
         self._responder = responder
         #: index of the voter that is asked next
         self._current = 0
+
+    @property
+    def _voters(self) -> tuple[Identity, ...]:
+        return self._runtime.voters
+
+    def _order(self) -> list[Identity]:
+        """All voters, beginning with the one to ask next."""
+        first = self._voters.index(self._next())
+        return [*self._voters[first:], *self._voters[:first]]
 
     def _next(self) -> Identity:
         """The voter to ask: the current one, or the first after it that is not silent."""
@@ -61,12 +76,14 @@ class VoterClient:
     async def _ask_one(
         self, voter: Identity, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
     ) -> dict[str, Any]:
-        if not self._runtime.quiet and self._runtime.is_ours(voter):
+        if self.answers_itself and self._runtime.is_ours(voter):
             return await self._responder.answer_self(command, args)
+        # A login that allows the voter list also allows the subjects of the voters.
+        as_voter = self._voter_list.subscribed
         if prove is not None:
-            found = await self._requester.ask(voter, "challenge", {}, timeout_s)
+            found = await self._requester.ask(voter, "challenge", {}, timeout_s, as_voter=as_voter)
             args = prove(voter, args, str(found["challenge"]))
-        return await self._requester.ask(voter, command, args, timeout_s)
+        return await self._requester.ask(voter, command, args, timeout_s, as_voter=as_voter)
 
     async def ask_once(
         self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None
@@ -88,9 +105,11 @@ class VoterClient:
             except NotLeader:
                 self._current += 1
                 if redirect == redirects:
+                    self._voter_list.ask()
                     raise
             except (TransportTimeout, NoQuorum):
                 # It is unknown whether the command was executed: the caller decides whether to repeat it.
+                self._voter_list.ask()
                 self._current += 1
                 raise
         raise AssertionError("the loop returns or raises")
@@ -101,18 +120,26 @@ class VoterClient:
         """Ask until a voter answers, over elections among them: for `ASK_S_MAX`, and each voter at least once.
 
         If a voter has not answered after `SILENT_S`, the next one is asked as well, so the voters may receive a command twice.
-        A single voter is asked once, as by `ask_once`.
+        A mesh that never had more than one voter is asked once, as by `ask_once`.
 
         :param timeout_s: for the first query to each voter; it doubles with each further one, up to `ASK_S_MAX`
         :raises NoQuorum: if no majority of several voters answered in time
         :raises MeshfoldError: as `ask_once`
         """
-        if len(self._voters) == 1:
-            return await self.ask_once(command, args, timeout_s, prove)
+        known = self._runtime.known_voters
+        if len(known.replicas) == 1 and known.number == 0:
+            try:
+                return await self.ask_once(command, args, timeout_s, prove)
+            except TRANSIENT:
+                if len(known.replicas) == 1 and known.number == 0:
+                    raise
+        return await self._ask_all(command, args, timeout_s, prove)
+
+    async def _ask_all(
+        self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
+    ) -> dict[str, Any]:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + ASK_S_MAX
-        first = self._voters.index(self._next())
-        order = [*self._voters[first:], *self._voters[:first]]
+        deadline, order = loop.time() + ASK_S_MAX, self._order()
         pending: dict[asyncio.Task[dict[str, Any]], Identity] = {}
         answered: set[bytes] = set()
         refusal: MeshfoldError | None = None
@@ -121,7 +148,7 @@ class VoterClient:
             while True:
                 waits = not queue
                 pause_s = round_pause_s if waits else SILENT_S
-                over = loop.time() >= deadline and len(answered) == len(order)
+                over = loop.time() >= deadline and all(one.tag in answered for one in order)
                 if queue:
                     voter = queue.pop(0)
                     query = loop.create_task(self._ask_one(voter, command, args, timeout_s, prove))
@@ -142,7 +169,9 @@ class VoterClient:
                     except MeshfoldError as error:
                         refusal = error
                         continue
-                    self._current = self._voters.index(voter)
+                    self._current = next(
+                        (at for at, one in enumerate(self._voters) if one.tag == voter.tag), 0
+                    )
                     return answer
                 if refusal is not None:
                     # A follower may know less than the leader, so the pending answers are awaited.
@@ -150,9 +179,11 @@ class VoterClient:
                     if not pending:
                         raise refusal
                 elif waits and not over:
+                    self._voter_list.ask()
+                    order = self._order()
                     queue = [one for one in order if one not in pending.values()]
                     # Otherwise busy voters would spend their time on queries that have timed out.
-                    round_pause_s = min(2 * round_pause_s, PAUSE_S_MAX)
+                    round_pause_s = min(PAUSE_GROWTH * round_pause_s, PAUSE_S_MAX)
                     timeout_s = min(2 * timeout_s, timeout_s_max)
         finally:
             await end_jobs(pending)

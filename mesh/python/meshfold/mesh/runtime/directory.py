@@ -6,13 +6,14 @@ alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not a 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.clocks import HybridClock
 from meshfold.mesh.records import Heartbeat
-from meshfold.security import Identity, Trust, WrapRecord
+from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
 from msgspec import structs
 
 __all__ = ("Directory", "Member")
@@ -60,6 +61,9 @@ class Directory:
         self._clock = clock
         self._identities: dict[bytes, Identity] = {}
         self._pinned: set[bytes] = set()
+        self._revoked = frozenset[bytes]()
+        #: at a voter: whether the control log has this very record. It then counts though its issuer does not any more.
+        self.is_recorded: Callable[[Identity], bool] = lambda identity: False
         self._seen: dict[bytes, _Seen] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
         #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users
@@ -76,8 +80,32 @@ class Directory:
         """
         identity = Identity.parse(raw)
         self._pinned.add(identity.tag)
-        self._identities[identity.tag] = identity
-        return identity
+        known = self._identities.get(identity.tag)
+        if known is None or (known.not_before_ms < identity.not_before_ms and known.tag not in self._wraps):
+            self._identities[identity.tag] = identity
+        return self._identities[identity.tag]
+
+    def add_certificates(self, raws: Iterable[bytes]) -> None:
+        """Trust further issuers. Certificates that are invalid, expired or revoked are left out."""
+        for raw in set(raws).difference(self.trust.certificates):
+            with contextlib.suppress(FrameRejected):
+                if IssuerCertificate.parse(raw).identity_pub not in self._revoked:
+                    self.trust = self.trust.with_certificates((raw,), self._clock.now_ms())
+
+    def revoke_issuers(self, revoked: frozenset[bytes]) -> None:
+        """Stop trusting the issuers whose keys are among the revoked ones."""
+        self._revoked = revoked
+        known = map(IssuerCertificate.parse, self.trust.certificates)
+        self.trust = replace(
+            self.trust, certificates=tuple(one.raw for one in known if one.identity_pub not in revoked)
+        )
+
+    def _issuers_for(self, identity: Identity, now_ms: int) -> frozenset[bytes]:
+        """The keys that may have signed an identity. Only the certificate that it names is verified."""
+        if self.is_recorded(identity):
+            return frozenset({identity.issuer_pub})
+        named = tuple(raw for raw in self.trust.certificates if identity.issuer_pub in raw)
+        return replace(self.trust, certificates=named).issuers(now_ms)
 
     def admit(self, raw: bytes) -> Identity:
         """Verify and add an identity record (ID1). Return the newest identity of that node.
@@ -91,7 +119,9 @@ class Directory:
             return known
         now_ms = self._clock.now_ms()
         try:
-            identity.verify(cluster=self.trust.cluster, issuers=self.trust.issuers(now_ms), now_ms=now_ms)
+            identity.verify(
+                cluster=self.trust.cluster, issuers=self._issuers_for(identity, now_ms), now_ms=now_ms
+            )
         except FrameRejected as error:
             # The certificate of an issuer expires, too: the reason is `root` then.
             pinned = (

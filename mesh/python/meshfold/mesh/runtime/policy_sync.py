@@ -18,10 +18,13 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
+from meshfold.mesh.runtime.grace import SavedKeys, duration_text
 from meshfold.mesh.runtime.pending_frames import PendingFrames
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.voter_list_sync import VoterListSync
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import PolicyRecord
+from meshfold.security.policy_record import GRACE_MS_MIN
 
 __all__ = ("PolicySync",)
 
@@ -41,6 +44,10 @@ class PolicySync:
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
+        self.voter_list = VoterListSync(runtime)
+        self.saved_keys = SavedKeys(runtime)
+        #: the policy for which this voter last saved a packet to itself
+        self._own_rank = (0, 0)
         #: frames that wait for keys
         self.pending = PendingFrames()
         #: set when the voters should be asked for keys and policy; `Credentials` asks, and clears it
@@ -147,12 +154,16 @@ class PolicySync:
         if len(self.pending):
             self.request_keys()
 
-    def install(self, packet: bytes) -> None:
-        """Install the keys of a packet, and retry the frames that wait for keys.
+    def install(self, packet: bytes, *, own: PolicyRecord | None = None) -> None:
+        """Install and save the keys of a packet, and retry the frames that wait for keys.
 
+        :param own: the policy for which this voter made the packet. It makes one every few seconds, and saves only the first
         :raises FrameRejected: as `Keyring.install`
         """
         self._runtime.keyring.install(packet, self._runtime.voters_by_tag)
+        if own is None or own.rank != self._own_rank:
+            self._own_rank = self._own_rank if own is None else own.rank
+            self.saved_keys.keep(packet)
         self.pending.release()
 
     def _on_policy(self, message: Message) -> None:
@@ -167,6 +178,7 @@ class PolicySync:
             self.take(opened.body)
         except FrameRejected as error:
             refusals.reject(error.reason, message.subject)
+            self.voter_list.ask()
             if error.fields.get("jump"):
                 self.refresh_needed.set()
         except KeyMissing:
@@ -179,8 +191,10 @@ class PolicySync:
         :param fresh: whether it answers a query with a nonce of ours
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
-        policy, was_stalled = self._runtime.policy, not self.may_send()
-        if policy.take(raw, self._runtime.clock.mono_ms(), fresh=fresh):
+        policy, was_stalled = self._runtime.policy, not self.may_send(GRACE_MS_MIN)
+        newer = policy.take(raw, self._runtime.clock.mono_ms(), fresh=fresh)
+        self.saved_keys.confirmed()
+        if newer:
             self._apply(policy.record)
         elif was_stalled:
             self._notify(policy.record)
@@ -194,6 +208,7 @@ class PolicySync:
             runtime.problems.report("keys of voters", f"ALARM: {error}")
             runtime.refusals.reject(error.reason, "policy")
             runtime.keyring.erase()
+        runtime.directory.revoke_issuers(record.revoked)
         runtime.opener.starts.decide(record.decided)
         self._erase_shredded(record)
         self._notify(record)
@@ -235,6 +250,8 @@ class PolicySync:
 
     def _on_wrap_replaced(self, record: bytes) -> None:
         self._announce_wrap(record)
+        # The saved packet is sealed to the replaced key.
+        self.refresh_needed.set()
         self._old_wrap_ends_ms = self._runtime.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
 
     def _on_erased(self, names: frozenset[str]) -> None:
@@ -254,18 +271,20 @@ class PolicySync:
             self._requested_ms = now_ms
             self.refresh_needed.set()
 
-    def may_send(self) -> bool:
-        """Whether running bridges may go on sending: the policy is not too old."""
-        return self._runtime.policy.in_grace(self._runtime.clock.mono_ms()) or not self._runtime.voters
+    def may_send(self, limit_ms: int | None = None) -> bool:
+        """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""
+        return (
+            self._runtime.policy.in_grace(self._runtime.clock.mono_ms(), limit_ms) or not self._runtime.voters
+        )
 
     def require_fresh(self) -> None:
         """Return if new bridges may be opened.
 
-        :raises NoQuorum: if no voter confirmed the policy in the last 30 s
+        :raises NoQuorum: if no voter confirmed the policy within the grace period
         """
-        if not self._runtime.policy.fresh(self._runtime.clock.mono_ms()):
+        if not self.may_send():
             raise NoQuorum(
-                "no voter has confirmed the policy for 30 s, so new frames are not opened",
+                f"no voter has confirmed the policy within the grace period of {duration_text(self._runtime.policy.record.grace_ms)}",
                 fix=f"start a voter: {' or '.join(one.name for one in self._runtime.voters)}",
                 group=GROUP,
             )
@@ -275,6 +294,8 @@ class PolicySync:
         if self._job is not None:
             await end_jobs((self._job,))
             self._job = None
+        await self.voter_list.close()
+        self.saved_keys.save()
         state = self._runtime.store.restart_state
         if self._runtime.start_record is not None:
             with contextlib.suppress(OSError):

@@ -20,6 +20,7 @@ from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment import Enrolment, EnrolmentStore
 from meshfold.mesh.runtime.audit_log import AuditLog
 from meshfold.mesh.runtime.directory import Directory
+from meshfold.mesh.runtime.known_voters import KnownVoters
 from meshfold.mesh.runtime.problems import Problems
 from meshfold.mesh.runtime.refusals import Refusals
 from meshfold.mesh.runtime.route_claims import RouteClaims
@@ -71,7 +72,7 @@ class Runtime:
     grants: dict[bytes, Grant]
 
     # Whom it knows, and what they may do.
-    voters: tuple[Identity, ...]
+    known_voters: KnownVoters
     directory: Directory
     book: GrantBook
     budgets: Budgets
@@ -107,14 +108,19 @@ class Runtime:
         return self.policy.record.policy_epoch
 
     @property
+    def voters(self) -> tuple[Identity, ...]:
+        """The voters. They may change while the node runs."""
+        return self.known_voters.voters
+
+    @property
     def voters_by_tag(self) -> Mapping[bytes, Identity]:
         """The voters by their tags."""
-        return {voter.tag: voter for voter in self.voters}
+        return self.known_voters.by_tag
 
     @property
     def is_voter(self) -> bool:
         """Whether this node is one of the voters."""
-        return not self.quiet and any(voter.tag == self.identity.tag for voter in self.voters)
+        return not self.quiet and self.identity.tag in self.known_voters.by_tag
 
     def is_ours(self, identity: Identity) -> bool:
         """Whether an identity is that of this node."""
@@ -125,11 +131,11 @@ class Runtime:
         return identity.node_pub in self.book.policy.revoked
 
     def require_voter(self, member: Identity) -> None:
-        """Return if the member is a voter.
+        """Return if the member is a voter, or a learner that the root key proposed as one.
 
         :raises GrantDenied: if it is not
         """
-        if all(voter.tag != member.tag for voter in self.voters):
+        if member.tag not in self.known_voters.replicas:
             raise GrantDenied(
                 f"{member.name} is not a voter", principal=member.name, action="CONSENSUS_MEMBER", route=""
             )
@@ -174,7 +180,8 @@ def create_runtime(
     clock = HybridClock(SystemClock())
     cluster, identity, keys = context.cluster, enrolment.identity, enrolment.keys
     directory = Directory(enrolment.trust, clock)
-    voters = tuple(directory.pin(raw) for raw in enrolment.voters)
+    voters = KnownVoters(directory, enrolment.voters)
+    voters.load(context)
     directory.pin(identity.raw)
 
     audit = AuditLog(keys, clock)
@@ -195,10 +202,9 @@ def create_runtime(
             problems.report(f"grant {short}", f"grant {short} does not hold: {error}")
 
     subjects = Subjects(cluster, context.site)
-    transport = _create_transport(name, context, enrolment, subjects, clock)
+    transport = _create_transport(name, context, enrolment, subjects, clock, voters)
     transport.on_event(refusals.on_transport_event)
-    by_tag = {voter.tag: voter for voter in voters}
-    policy = PolicyKeeper(cluster, lambda: by_tag, enrolment.store.restart_state.save_policy)
+    policy = PolicyKeeper(cluster, lambda: voters.by_tag, enrolment.store.restart_state.save_policy)
     keyring = Keyring(keys, identity)
     return Runtime(
         name=name,
@@ -212,7 +218,7 @@ def create_runtime(
         store=enrolment.store,
         identity=identity,
         grants={grant.hash: grant for grant in enrolment.grants},
-        voters=voters,
+        known_voters=voters,
         directory=directory,
         book=book,
         budgets=Budgets(),
@@ -233,9 +239,14 @@ def create_runtime(
 
 
 def _create_transport(
-    name: str, context: Context, enrolment: Enrolment, subjects: Subjects, clock: HybridClock
+    name: str,
+    context: Context,
+    enrolment: Enrolment,
+    subjects: Subjects,
+    clock: HybridClock,
+    voters: KnownVoters,
 ) -> NatsTransport:
-    login = context.login or enrolment.store.login(subjects, clock.now_ms)
+    login = context.login or enrolment.store.login(subjects, clock.now_ms, voters.replica_records)
     return NatsTransport(
         context.url,
         name=name,

@@ -169,8 +169,8 @@ def login_faults(jwt: str) -> list[str]:
     return faults if jwt_expiry_s(jwt) is not None else [*faults, "has no end"]
 
 
-def check_login(jwt: str) -> None:
-    """Return if a login that a voter sent is safe.
+def check_login(jwt: str, grace_s: int = 0) -> None:
+    """Return if a login that a voter sent is safe. It may last `grace_s` seconds longer than usual.
 
     :raises FrameRejected: with reason `format` if it is a bearer token, `time` if it never expires or too late
     """
@@ -180,5 +180,5 @@ def check_login(jwt: str) -> None:
         raise FrameRejected("time", "a login without an end")
     if faults:
         raise FrameRejected("format", "a bearer's login")
-    if expiry_s > time.time() + LOGIN_S_MAX:
+    if expiry_s > time.time() + LOGIN_S_MAX + grace_s:
         raise FrameRejected("time", "a login that ends too late")

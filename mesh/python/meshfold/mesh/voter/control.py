@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from typing import Any, Final
 
-from meshfold.consensus import Elections, RaftLog, SoloLog
-from meshfold.core.errors import NoQuorum, NotLeader, WiringError
+from meshfold.consensus import Elections, RaftLog
+from meshfold.core.errors import ConfigError, NoQuorum, NotLeader, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.enrolment import AuthorityFolder
 from meshfold.mesh.rpc.requester import Requester
@@ -24,7 +24,7 @@ from meshfold.mesh.voter.policy_signing import PolicySigning
 from meshfold.mesh.voter.policy_store import PolicyStore
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.mesh.voter.shared_keys import SharedKeys
-from meshfold.mesh.voter.voter_log import VoterLog, open_group, voter_folder
+from meshfold.mesh.voter.voter_log import VoterLog, group_folder, is_solo, open_group, open_solo
 from meshfold.security import Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
@@ -39,7 +39,7 @@ class Control:
     def __init__(
         self,
         runtime: Runtime,
-        requester: Requester,
+        authority: AuthorityFolder,
         responder: Responder,
         log: VoterLog,
         policy_store: PolicyStore,
@@ -52,10 +52,10 @@ class Control:
         may_answer = log.may_answer if isinstance(log, RaftLog) else lambda: True
         elections = Elections(log, runtime.clock.physical, may_answer=may_answer)
         self._elections = ElectionHandlers(runtime, responder, elections)
-        authority_dir = runtime.context.authority_dir
-        authority = None if authority_dir is None else AuthorityFolder.open(authority_dir)
-        self.renewal = CredentialRenewal(runtime, requester, responder, log, authority)
-        self._signing: PolicySigning | None = None
+        self.authority = authority
+        self.renewal = CredentialRenewal(runtime, log, authority)
+        #: None with a `SoloLog`
+        self.signing: PolicySigning | None = None
         self._raft: RaftTransport | None = None
         responder.answers("group_leader", self.group_leader)
         responder.answers("group_step_down", self.group_step_down)
@@ -72,40 +72,42 @@ class Control:
         :raises ConfigError: if another process uses the log, or this identity has voted and its log is gone
         :raises TransportClosed: if the transport was closed
         """
-        folder = voter_folder(runtime.context.state_dir, runtime.identity, runtime.voters)
-        path = folder / "keys"
-        if len(runtime.voters) == 1:
-            log = await asyncio.to_thread(
-                SoloLog.open,
-                folder / "log",
-                group=GROUP,
-                node=runtime.identity.name,
-                number=raft_id(runtime.identity.tag),
-            )
+        state_dir = runtime.context.state_dir
+        authority = AuthorityFolder.open(runtime.context.authority_dir or state_dir / "authority")
+        grace_ms = authority.first_grace_ms()
+        if is_solo(runtime):
+            path = state_dir / "voter" / "keys"
+            log = await asyncio.to_thread(open_solo, state_dir, runtime.identity)
             store = await asyncio.to_thread(KeyStore.load if path.exists() else KeyStore.generate, path)
             tree = KeyTree(runtime.context.cluster, store)
-            policy_store = PolicyStore(runtime, policy_sync, log, tree, SharedKeys(store, log), None)
+            policy_store = PolicyStore(
+                runtime, policy_sync, log, tree, SharedKeys(store, log), None, grace_ms
+            )
             await policy_store.restore()
-            return cls(runtime, requester, responder, log, policy_store)
+            return cls(runtime, authority, responder, log, policy_store)
         raft = RaftTransport(GROUP, runtime)
-        group = await asyncio.to_thread(
-            open_group,
-            folder,
-            runtime.store.restart_state.folder,
-            runtime.identity,
-            runtime.voters,
-            raft,
-            runtime.clock.physical,
-        )
+        group = await asyncio.to_thread(open_group, runtime, raft)
+        folder = group_folder(state_dir, runtime.identity)
+        path = folder / "keys"
         store = KeyStore.load(path) if path.exists() else KeyStore.empty(path)
         tree, shared = KeyTree(runtime.context.cluster, store), SharedKeys(store, group)
         signing = PolicySigning(runtime, requester, responder, group, tree, shared, folder / "signed")
-        policy_store = PolicyStore(runtime, policy_sync, group, tree, shared, signing)
-        control = cls(runtime, requester, responder, group, policy_store)
-        control._signing, control._raft = signing, raft
-        await raft.listen(group.receive)
+        policy_store = PolicyStore(runtime, policy_sync, group, tree, shared, signing, grace_ms)
+        control = cls(runtime, authority, responder, group, policy_store)
+        control.signing, control._raft = signing, raft
+        control.allow_replicas()
+        try:
+            await raft.listen(group)
+        except BaseException:
+            await control.close()
+            raise
         group.start()
         return control
+
+    def allow_replicas(self) -> None:
+        """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
+        if isinstance(self.log, RaftLog):
+            self.log.allow([raft_id(tag) for tag in self._runtime.known_voters.replicas])
 
     @property
     def leads(self) -> bool:
@@ -157,7 +159,7 @@ class Control:
         if group != GROUP:
             return _election_row(group, await self._elections.step_down(sender, {"name": group}))
         require_admin(self._runtime.book, sender, "make a voter step down")
-        if isinstance(self.log, RaftLog):
+        if isinstance(self.log, RaftLog) and len(self._runtime.voters) > 1:
             before = self.status()
             await self._hand_over(self.log)
             return before
@@ -173,8 +175,8 @@ class Control:
         The order begins after this voter, so that repeated calls reach every voter.
         """
         runtime = self._runtime
-        own = [one.tag for one in runtime.voters].index(runtime.identity.tag)
-        others = [*runtime.voters[own + 1 :], *runtime.voters[:own]]
+        own = next((at for at, one in enumerate(runtime.voters) if runtime.is_ours(one)), 0)
+        others = [one for one in (*runtime.voters[own:], *runtime.voters[:own]) if not runtime.is_ours(one)]
         others.sort(key=lambda one: not runtime.directory.alive(one.tag))
         for voter in others:
             try:
@@ -187,14 +189,14 @@ class Control:
     async def leave(self) -> None:
         """Before this voter stops: let another one lead at once, instead of after an election timeout."""
         if isinstance(self.log, RaftLog) and self.leads:
-            with contextlib.suppress(NotLeader, NoQuorum, TimeoutError):
+            with contextlib.suppress(NotLeader, NoQuorum, ConfigError, TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
                     await self._hand_over(self.log)
 
     async def close(self) -> None:
         """Close the log, and the connections to the other voters."""
-        if self._signing is not None:
-            await self._signing.close()
+        if self.signing is not None:
+            await self.signing.close()
         if isinstance(self.log, RaftLog):
             await self.log.close()
         else:

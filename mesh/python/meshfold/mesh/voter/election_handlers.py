@@ -99,6 +99,9 @@ class ElectionHandlers:
         """Answer `election_keep`: extend a lease. The grant is checked again, because it may have been revoked."""
         name = str(args.get("name", ""))
         self._require_lead(sender, name)
+        if args.get("signer") and bytes.fromhex(args["signer"]) not in self._runtime.known_voters.replicas:
+            # Nobody accepts the token of a removed voter. The lease ends, and the next one has a valid token.
+            await self._elections.resign(name, sender.tag.hex(), _token(args))
         await self._elections.keep_alive(name, sender.tag.hex(), _token(args))
         return {}
 

@@ -5,6 +5,7 @@ Each grant is an entry `grant/HASH` of the control log before it is announced.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -31,7 +32,8 @@ from meshfold.mesh.runtime.authorization import (
 )
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, belongs_to_voter, is_revoked
+from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked
+from meshfold.mesh.voter.former_issuers import copies_of
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, tag_of
 from meshfold.security.key_tree import KEYED, path_of
@@ -65,6 +67,8 @@ class GrantHandlers:
         self._store = control.policy_store
         self._members = control.members
         self._renewal = control.renewal
+        #: held while a grant is revoked, so that it is not issued again meanwhile
+        self.revoking = asyncio.Lock()
         self._challenges = Challenges(runtime.context.cluster, runtime.keys.node_pub)
         # Every voter answers `challenge`, because a proof of possession is made for one voter.
         responder.answers("challenge", self.challenge)
@@ -74,7 +78,6 @@ class GrantHandlers:
         handlers.answers("grant_issue", self.issue)
         handlers.answers("grant_revoke", self.revoke)
         handlers.answers("member", self.member)
-        handlers.answers("member_admit", self.admit)
 
     # -- members and their keys --
 
@@ -122,17 +125,18 @@ class GrantHandlers:
         for grant in shown:
             await self._note(grant)
         sender = runtime.directory.lookup(sender.tag) or sender
-        renewed = await self._renewal.renew(sender, valid, login=bool(args.get("login")))
+        renewed = self._renewal.renew(
+            sender, valid, self._store.record.grace_ms, login=bool(args.get("login"))
+        )
         if renewed.identity:
             sender = runtime.directory.admit(renewed.identity)
         await self._members.note(sender)
-        await self._note_renewable(renewed.grants)
+        await self.note_renewable(renewed.grants)
         valid = [*valid, *renewed.grants]
         if not valid:
-            issuer = runtime.voters[0].name
             raise GrantExpired(
-                f"the grants of {sender.name} expired while it was away, and {issuer}, which renews them, does not answer",
-                fix=f"start {issuer}, then {sender.name} again",
+                f"the grants of {sender.name} expired, and so did the issuer of {runtime.name}, which would renew them",
+                fix=f"run `meshfold renew` at {runtime.name}, then start {sender.name} again",
                 principal=sender.name,
                 action="",
                 route="",
@@ -142,9 +146,10 @@ class GrantHandlers:
             "policy": self._store.record.encode().hex(),
             "nonce": str(args.get("nonce", "")),
             "grants": [grant.raw.hex() for grant in valid],
-            "certificates": [raw.hex() for raw in runtime.directory.trust.certificates],
+            "voter_state": runtime.known_voters.state().encode().hex(),
             "login": renewed.login,
-            "identity": renewed.identity.hex(),
+            # Also without a renewal: the answer with the last one may have been lost.
+            "identity": sender.raw.hex(),
             "narrow": renewed.narrow,
             "voters": [(runtime.directory.lookup(one.tag) or one).raw.hex() for one in runtime.voters],
         }
@@ -175,20 +180,10 @@ class GrantHandlers:
         identity = self._members.by_name(str(args.get("name", "")))
         return {"identity": identity.raw.hex() if identity is not None else ""}
 
-    async def admit(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `member_admit`: register a node that another voter admitted with a join token.
-
-        :raises GrantDenied: if the sender is not a voter
-        """
-        self._runtime.require_voter(sender)
-        identity = self._runtime.directory.admit(bytes.fromhex(str(args.get("identity", ""))))
-        await self._members.note(identity)
-        await self._note_renewable(Grant.parse(bytes.fromhex(raw)) for raw in args.get("grants", []))
-        return {}
-
     # -- writing grants --
 
-    async def _note_renewable(self, grants: Iterable[Grant]) -> None:
+    async def note_renewable(self, grants: Iterable[Grant]) -> None:
+        """Write grants that are renewed before they expire. Raises as the log."""
         for grant in grants:
             self._book.add(grant, self._runtime.clock.now_ms())
             await self._note(grant)
@@ -266,7 +261,9 @@ class GrantHandlers:
             for one in self._renewal.renewable(grant.subject_pub)
             if one.capabilities == grant.capabilities
         ]
-        record = await self._store.revoke([grant.hash, *self._renewals(grant)], grant)
+        async with self.revoking:
+            gone = copies_of(self._log, {grant.hash, *self._renewals(grant)})
+            record = await self._store.revoke(gone, grant)
         # The policy drops a revocation when the grant has expired. Without a mark it is not renewed after that.
         for revoked in {grant.hash, *replaced}:
             await self._log.delete(f"{RENEWABLE}{revoked.hex()}")
@@ -275,15 +272,16 @@ class GrantHandlers:
     def _renewals(self, grant: Grant) -> list[bytes]:
         """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""
         renewable = {one.hash for one in self._renewal.renewable(grant.subject_pub)}
-        is_voter = any(belongs_to_voter(grant, one) for one in self._runtime.voters)
-        if not is_voter and grant.hash not in renewable:
+        holder = self._runtime.directory.lookup(grant.tag)
+        default = holder is not None and is_default(grant, holder)
+        if not default and grant.hash not in renewable:
             return []
         return [
             one.hash
             for one in self._book.grants_of(grant.tag)
             if one.capabilities == grant.capabilities
             and one.hash != grant.hash
-            and (is_voter or one.hash in renewable)
+            and (default or one.hash in renewable)
         ]
 
     # -- reading grants --

@@ -12,6 +12,7 @@ from typing import Any, Final
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import (
+    FrameRejected,
     KeyMissing,
     MeshfoldError,
     NoQuorum,
@@ -75,7 +76,7 @@ class KeyHandlers:
         pruned_ms = clock.mono_ms()
         while True:
             # Only the leader publishes and changes the policy.
-            with contextlib.suppress(TransportClosed, KeyMissing, NotLeader, NoQuorum):
+            with contextlib.suppress(TransportClosed, KeyMissing, NotLeader, NoQuorum, FrameRejected):
                 await self._store.lead()
                 await self._store.publish()
             await asyncio.sleep(HEARTBEAT_MS / 1000)

@@ -1,6 +1,7 @@
 """Revokes logins at the broker, so that a node which lost a grant is disconnected before its login expires.
 
-The voter that holds the issuer does this. It sends the servers a new account JWT that names login keys, each with a time: logins
+The voter that leads does this, and keeps the revoked logins in the control log for the next one.
+It sends the servers a new account JWT that names login keys, each with a time: logins
 issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first. A retired node is refused
 until its last login has expired. A restarted server has lost the revocations, and gets them again.
 """
@@ -11,18 +12,19 @@ import asyncio
 import contextlib
 import os
 import time
+import zlib
 from typing import Final
 
-from meshfold.core.errors import MeshfoldError, TransportTimeout
+from meshfold.core.errors import MeshfoldError, NotLeader, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.broker import account_update_subject
-from meshfold.mesh.enrolment import AuthorityFolder
 from meshfold.mesh.enrolment.authority_folder import LOGIN_S_MAX
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.transport import NatsTransport
-from meshfold.mesh.voter.voter_log import VoterLog
+from meshfold.mesh.voter.control import Control
 from meshfold.security import Grant, Identity, PolicyRecord
+from meshfold.security.policy_record import GRACE_MS_MAX
 
 __all__ = ("LoginRevoker",)
 
@@ -34,37 +36,42 @@ RETRY_S: Final = 1.0
 TRIES_MAX: Final = 5
 ASK_S: Final = 5.0
 CLOSE_S: Final = 10.0
+#: The log key of the revoked logins.
+LOGINS_KEY: Final = "logins"
 
 
 class LoginRevoker:
     """Revokes logins at the servers of the mesh."""
 
-    def __init__(
-        self, runtime: Runtime, authority: AuthorityFolder, log: VoterLog, clock_check: ClockCheck
-    ) -> None:
+    def __init__(self, runtime: Runtime, control: Control, clock_check: ClockCheck) -> None:
         self._runtime = runtime
-        self._authority = authority
-        self._log = log
+        self._control = control
+        self._authority = authority = control.authority
+        self._log = control.log
+        #: the term in which this voter last took the revoked logins from the log
+        self._term = 0
         self._clock_check = clock_check
         self._wake = asyncio.Event()
         #: whether the servers have the newest account
         self._pushed = not authority.revokes_logins
-        #: whether an earlier run may have ended while a login was spared
-        self._spared = authority.revokes_logins
         self._closing = asyncio.Event()
         #: how often a server accepted a newer account
         self.pushed = 0
         self._job = asyncio.get_running_loop().create_task(self._run())
         self._wake.set()
-        runtime.transport.on_event(self._on_transport_event)
+
+    def check_lead(self) -> None:
+        """Take over if this voter has become the leader, or the last attempt failed. Call it regularly."""
+        if self._control.leads and self._log.status().term != self._term:
+            self._wake.set()
 
     def on_policy(self, record: PolicyRecord) -> None:
         """Apply the revocations of a newer policy soon."""
         if record.revoked != self._authority.revocations_seen:
             self._wake.set()
 
-    def _on_transport_event(self, event: TransportEvent) -> None:
-        # The server that accepted the connection may have been restarted.
+    def on_transport_event(self, event: TransportEvent) -> None:
+        """Send the account again after a connect: the server may have been restarted."""
         if event.kind == "connected" and self._authority.revokes_logins:
             self._pushed = False
             self._wake.set()
@@ -76,14 +83,25 @@ class LoginRevoker:
             try:
                 await self._revoke()
                 self._runtime.problems.clear("logins")
+            except NotLeader:
+                self._runtime.problems.clear("logins")
             except (MeshfoldError, OSError) as error:
+                self._term = 0
                 self._runtime.problems.report("logins", f"logins not revoked at the broker: {error}")
 
+    async def _take_over(self) -> None:
+        """Continue where the last leader stopped. It may have ended while a login was spared."""
+        term, saved = self._log.status().term, self._log.state.values.get(LOGINS_KEY)
+        if term != self._term and (saved is not None or self._authority.revokes_logins):
+            raw = self._authority.dump_revoked() if saved is None else zlib.decompress(saved.value)
+            await asyncio.to_thread(self._authority.load_revoked, raw)
+            self._pushed = not self._authority.revokes_logins
+        self._term = term
+
     async def _revoke(self) -> None:
-        if self._spared:
-            await asyncio.to_thread(self._authority.revoke_logins, self._authority.revocations_seen, {}, 0)
-            self._spared = False
-        revoked, now_s = self._runtime.policy.record.revoked, int(time.time())
+        await self._control.policy_store.lead()
+        await self._take_over()
+        revoked, now_s = self._control.policy_store.record.revoked, int(time.time())
         fresh = revoked - self._authority.revocations_seen
         if revoked != self._authority.revocations_seen:
             holders = self._holders(fresh)
@@ -92,12 +110,13 @@ class LoginRevoker:
             left = [one for one in holders if self._runtime.book.grants_of(one.tag)]
             spare = frozenset(one.login_pub for one in left) & logins.keys()
             # With a clock that is ahead, logins that still hold would seem to have expired.
-            ended_s = now_s if self._clock_check.confirmed else 0
+            ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
             await asyncio.to_thread(
                 self._authority.revoke_logins, revoked, logins, ended_s, retired=retired, spare=spare
             )
             self._pushed = False
             try:
+                await self._log.put(LOGINS_KEY, zlib.compress(self._authority.dump_revoked()))
                 # The policy goes first, so that a node knows why it is disconnected.
                 await self._pause(POLICY_S)
                 await self._runtime.transport.barrier()
@@ -118,7 +137,9 @@ class LoginRevoker:
         concerned = {one.tag for one in members if one.node_pub in fresh}
         for saved in self._log.state.snapshot("grant/").values():
             grant = Grant.parse(saved.value)
-            if any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):
+            # The grants of a former issuer have copies, so their holders lose nothing.
+            copied = len(grant.links) == 2 and grant.links[0].subject_pub in fresh and grant.hash not in fresh
+            if not copied and any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):
                 concerned.add(grant.tag)
         concerned.discard(self._runtime.identity.tag)
         return [one for one in members if one.tag in concerned]

@@ -13,7 +13,7 @@ from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.authorization import require_action, require_admin
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.member_registry import PREFIX
+from meshfold.mesh.voter.member_registry import FORMER, PREFIX
 from meshfold.security import Grant, Identity
 
 __all__ = ("MemberHandlers",)
@@ -43,10 +43,10 @@ class MemberHandlers:
         """
         require_admin(self._runtime.book, sender, "retire a member")
         identity = await self._find(str(args.get("node", "")))
-        if identity.tag in self._runtime.voters_by_tag:
+        if identity.tag in self._runtime.known_voters.replicas:
             raise ConfigError(
                 f"{identity.name} is a voter",
-                fix="a voter is replaced before it is retired",
+                fix=f"first: meshfold voter remove {identity.name}",
                 item=identity.name,
             )
         store = self._control.policy_store
@@ -76,7 +76,8 @@ class MemberHandlers:
                 fix=f"first: meshfold node retire {identity.name}",
                 item=identity.name,
             )
-        await self._control.log.delete(f"{PREFIX}{identity.tag.hex()}")
+        for prefix in (FORMER, PREFIX):
+            await self._control.log.delete(prefix + identity.tag.hex())
         return document
 
     async def _find(self, which: str) -> Identity:

@@ -17,6 +17,8 @@ from meshfold.security import Identity
 __all__ = ("PREFIX", "MemberRegistry")
 
 PREFIX: Final = "member/"
+#: Prefix of the identities that were replaced by those of another issuer.
+FORMER: Final = "member-before/"
 
 
 class MemberRegistry:
@@ -50,6 +52,11 @@ class MemberRegistry:
                 return identity
         return None
 
+    def is_recorded(self, identity: Identity) -> bool:
+        """Whether the log has this very record: as the member's newest, or as the one before, which it may still use."""
+        saved = (self._log.state.values.get(prefix + identity.tag.hex()) for prefix in (PREFIX, FORMER))
+        return any(one is not None and one.value == identity.raw for one in saved)
+
     def _holds(self, identity: Identity, name: str) -> bool:
         ended = identity.not_after_ms < self._runtime.clock.now_ms()
         return identity.name == name and not ended and identity.node_pub not in self._revoked()
@@ -66,6 +73,8 @@ class MemberRegistry:
             if (known is not None and known.value == identity.raw) or identity.node_pub in self._revoked():
                 return
             self.check_free(identity.name, identity.node_pub)
+            if known is not None and identity.issuer_pub not in known.value:
+                await self._log.put(FORMER + identity.tag.hex(), known.value)
             await self._log.put(key, identity.raw)
 
     def check_free(self, name: str, node_pub: bytes) -> None:

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from meshfold.consensus import RaftLog
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader
+from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.runtime import Runtime
@@ -88,6 +89,7 @@ class PolicySigning:
         fresh = {name: value for name, value in self._shared.held().items() if noted.get(name) != value}
         args = {
             "record": record.encode().hex(),
+            "voter_state": self._runtime.known_voters.state().encode().hex(),
             "keys": {name: value.hex() for name, value in fresh.items()},
         }
         own = await self._sign(record)
@@ -153,10 +155,14 @@ class PolicySigning:
         missing = self._shared.missing(wanted)
         if missing:
             raise NoQuorum(
-                f"{self._runtime.identity.name} leads, but does not have {len(missing)} keys that the voters which answer do not have",
+                f"{self._runtime.identity.name} misses {len(missing)} keys that the voters which answer do not have",
                 fix="start the voters that are away: a majority of all has every key",
                 group=GROUP,
             )
+
+    async def catch_up(self) -> None:
+        """Fetch the keys that this voter's log lists. Raises as `fetch_keys`."""
+        await self.fetch_keys(self._shared.applied(self._applied().epochs))
 
     async def _fetch_from(self, voter: Identity, missing: Mapping[str, bytes]) -> None:
         names = sorted(missing)
@@ -192,6 +198,8 @@ class PolicySigning:
         :raises NotLeader: if it does not lead, as far as this voter knows
         :raises FrameRejected: if the record does not follow our log, or its keys cannot be fetched
         """
+        if "voter_state" in args:
+            self._runtime.known_voters.take(VoterState.decode(bytes.fromhex(args["voter_state"])))
         self._runtime.require_voter(sender)
         if self._log.leader != raft_id(sender.tag):
             raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)

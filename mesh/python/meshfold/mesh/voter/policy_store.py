@@ -15,6 +15,7 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, NoQuorum, QueueFull, WiringError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Versioned
+from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
@@ -41,6 +42,8 @@ __all__ = ("PolicyStore",)
 LEAD_MS: Final = 500
 RETRIES_MAX: Final = 8
 POLICY_KEY: Final = "policy"
+#: The log key of the voter list in force.
+VOTERS_KEY: Final = "voters/list"
 #: Prefix of the log keys of former raises, which grants for earlier epochs need.
 PAST_PREFIX: Final = "epochs/"
 #: Former raises that are kept. Keys of epochs before them open nothing any more.
@@ -54,6 +57,7 @@ class PolicyStore:
     """Changes the policy record, and distributes what follows from it. One change at a time.
 
     :param signing: collects the signatures of the other voters; None if this is the only one
+    :param grace_ms: the grace period of the first record
     """
 
     def __init__(
@@ -64,6 +68,7 @@ class PolicyStore:
         tree: KeyTree,
         shared: SharedKeys,
         signing: PolicySigning | None,
+        grace_ms: int,
     ) -> None:
         self._runtime = runtime
         self._policy_sync = policy_sync
@@ -75,8 +80,10 @@ class PolicyStore:
         self._leading = asyncio.Lock()
         #: the term in which this voter verified that it has every key
         self._verified_term = 0
-        self._version = 0
-        self.record = PolicyRecord(runtime.context.cluster, voters_hash(runtime.voters), 0, 0)
+        self._version = self._voters_version = 0
+        self.record = PolicyRecord(
+            runtime.context.cluster, voters_hash(runtime.voters), 0, 0, grace_ms=grace_ms
+        )
         self.plan = RotationPlan()
         self._past: list[Raise] = []
         #: key packets made since the start
@@ -107,17 +114,40 @@ class PolicyStore:
             return
         async with self._leading:
             self._take(await self._log.get(POLICY_KEY))
+            await self._follow_voters()
             term = self._log.status().term
-            if term == self._verified_term:
+            if term == self._verified_term and self.is_current:
                 return
             noted = SharedKeys.read(await self._log.snapshot(KEYS_PREFIX), self.record.epochs)
             await self._signing.fetch_keys(noted)
             await asyncio.to_thread(self.erase_shredded, self.record)
             await asyncio.to_thread(self._draw_first)
-            if self._version == 0 or self.record.voters != voters_hash(self._runtime.voters):
+            if self._version == 0 or not self.is_current:
                 await self._change(lambda record: record)
+            elif not noted:
+                # The log was that of a single voter, which lists no keys.
+                await self._shared.note()
             await self._remember()
             self._verified_term = term
+
+    @property
+    def is_current(self) -> bool:
+        """Whether today's voters signed the record."""
+        return self.record.voters == voters_hash(self._runtime.voters)
+
+    async def _follow_voters(self) -> None:
+        """Use the voter list of the log.
+
+        :raises NoQuorum: if it does not name this voter, because a change is not finished
+        """
+        known, saved = self._runtime.known_voters, self._log.state.values.get(VOTERS_KEY)
+        if saved is not None and saved.version != self._voters_version:
+            async with self._changing:
+                known.take(VoterState(saved.value))
+            await self._policy_sync.voter_list.publish()
+            self._voters_version = saved.version
+        if not self._runtime.is_voter:
+            raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
 
     def _draw_first(self) -> None:
         """Generate the first keys of a new mesh."""
@@ -257,6 +287,19 @@ class PolicyStore:
         self.plan.rotated(path, self._runtime.clock.mono_ms())
         await self._announce([path], members=False)
         return record
+
+    async def rotate_all(self) -> None:
+        """Replace every key, because a node that knows them all is no longer a voter."""
+        await self.lead()
+        at_ms = self._stamped_ms() + LEAD_MS
+        await asyncio.to_thread(self.tree.store.draw_members, self.tree.store.members()[-1][0] + 1, at_ms)
+
+        def raised(record: PolicyRecord) -> PolicyRecord:
+            paths = [(), *shreddable_below(record.epochs, [()])]
+            return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
+
+        await self.change(raised)
+        await self._announce([()], members=True)
 
     async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:
         """Revoke grants or keys. The policy epoch rises, and the routes that the grant opened get new keys at once."""
@@ -408,10 +451,13 @@ class PolicyStore:
 
     async def publish(self) -> None:
         """Publish the record, after each change and regularly. This node applies it first."""
+        if not self.is_current:
+            # `lead` has the new voters sign it.
+            return
         runtime, raw = self._runtime, self.record.encode()
         if runtime.grants:
             own = runtime.book.grants_of(runtime.identity.tag)
-            self._policy_sync.install(self.packet_for(runtime.identity, own))
+            self._policy_sync.install(self.packet_for(runtime.identity, own), own=self.record)
         self._policy_sync.take(raw, fresh=True)
         subject = runtime.subjects.node("p", runtime.identity.tag)
         frame = runtime.sealer.seal_members(

@@ -12,21 +12,24 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from meshfold.consensus import RaftLog
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
 from meshfold.security.frame import Header
 
 __all__ = ("RaftTransport", "raft_id")
 
 #: Messages that wait to be sealed and sent.
 WAITING_MAX: Final = 256
+#: After this time without a message of the leader, the server is asked whether it is still connected. Heartbeats come every 50 ms.
+PROBE_S: Final = 0.075
 
 
 def raft_id(tag: bytes) -> int:
@@ -35,7 +38,7 @@ def raft_id(tag: bytes) -> int:
 
 
 class _Outgoing(NamedTuple):
-    to: int
+    to: Identity
     data: bytes
 
 
@@ -45,37 +48,66 @@ class RaftTransport:
     def __init__(self, group: str, runtime: Runtime) -> None:
         self._runtime = runtime
         self._group = group
-        self._voters = {raft_id(one.tag): one for one in runtime.voters if not runtime.is_ours(one)}
+        #: when the leader was last heard, by the clock of the event loop
+        self._heard_s = 0.0
         self._waiting: deque[_Outgoing] = deque()
         self._wake = asyncio.Event()
-        self._receive: Callable[[bytes, int], str | None] = lambda data, sender: None
-        self._job: asyncio.Task[None] | None = None
+        self._log: RaftLog | None = None
+        self._jobs: list[asyncio.Task[None]] = []
         self._subscription: Subscribed | None = None
         #: messages that were sent, and those lost before that, by reason
         self.sent, self.lost = 0, Counter[str]()
 
+    def _peer(self, number: int) -> Identity | None:
+        """The other voter or learner with this number."""
+        runtime, tag = self._runtime, number.to_bytes(8, "big")
+        found = runtime.known_voters.replicas.get(tag)
+        return None if found is None or runtime.is_ours(found) or runtime.is_retired(found) else found
+
     def send(self, to: int, data: bytes) -> None:
         """Send a message soon. It may be lost."""
-        if to not in self._voters:
+        peer = self._peer(to)
+        if peer is None:
             self.lost["member"] += 1
             return
         if len(self._waiting) >= WAITING_MAX:
             self._waiting.popleft()
             self.lost["overflow_oldest"] += 1
-        self._waiting.append(_Outgoing(to, data))
+        self._waiting.append(_Outgoing(peer, data))
         self._wake.set()
 
-    async def listen(self, receive: Callable[[bytes, int], str | None]) -> None:
-        """Receive messages, and begin to send.
+    async def listen(self, log: RaftLog) -> None:
+        """Pass messages to the log, and begin to send.
 
-        :param receive: called with the data and the sender's number; returns the reason if it refuses the message
         :raises TransportClosed: if the transport was closed
         """
         runtime = self._runtime
-        self._receive = receive
+        self._log = log
         subject = runtime.subjects.raft(self._group, runtime.identity.tag)
         self._subscription = await runtime.transport.subscribe(subject, self._on_message)
-        self._job = asyncio.get_running_loop().create_task(self._run())
+        self._jobs = [runtime.loop.create_task(work) for work in (self._run(), self._watch_leader(log))]
+
+    async def _watch_leader(self, log: RaftLog) -> None:
+        """Replace a leader whose connection to the server has ended, without waiting for the election timeout."""
+        loop = self._runtime.loop
+        while True:
+            left_s = self._heard_s + PROBE_S - loop.time()
+            await asyncio.sleep(left_s if left_s > 0 else PROBE_S)
+            leader, heard_s = log.leader, self._heard_s
+            peer = self._peer(leader) if leader is not None and loop.time() - heard_s >= PROBE_S else None
+            if peer is not None and await self._is_gone(peer) and self._heard_s == heard_s:
+                await log.replace_leader()
+
+    async def _is_gone(self, voter: Identity) -> bool:
+        """Whether the server says that nobody subscribes to a voter's messages. A voter ignores the empty request."""
+        runtime = self._runtime
+        try:
+            await runtime.transport.request(
+                runtime.subjects.raft(self._group, voter.tag), b"", timeout_s=PROBE_S
+            )
+        except MeshfoldError as error:
+            return bool(error.fields.get("no_responders"))
+        return False
 
     async def _run(self) -> None:
         runtime = self._runtime
@@ -84,7 +116,7 @@ class RaftTransport:
             self._wake.clear()
             while self._waiting:
                 message = self._waiting.popleft()
-                voter = self._voters[message.to]
+                voter = message.to
                 subject = runtime.subjects.raft(self._group, voter.tag)
                 try:
                     frame = seal_message(runtime, FrameKind.CONSENSUS, voter, message.data, subject)
@@ -96,7 +128,9 @@ class RaftTransport:
                     self.lost[error.code] += 1
 
     def _on_message(self, message: Message) -> None:
-        refusals = self._runtime.refusals
+        refusals, log = self._runtime.refusals, self._log
+        if log is None or (message.reply and not message.data):
+            return
         try:
             sender = self._sender_of(message.data)
             opened = open_message(self._runtime, message.data, message.subject)
@@ -105,7 +139,9 @@ class RaftTransport:
         except FrameRejected as error:
             refusals.reject(error.reason, message.subject)
             return
-        refused = self._receive(opened.body, sender)
+        refused = log.receive(opened.body, sender)
+        if sender == log.leader:
+            self._heard_s = self._runtime.loop.time()
         if refused is not None:
             refusals.reject(refused, message.subject)
 
@@ -118,7 +154,7 @@ class RaftTransport:
         if header.kind is not FrameKind.CONSENSUS:
             raise FrameRejected("kind", header.kind.name)
         number = raft_id(header.sender_tag)
-        if number not in self._voters:
+        if self._peer(number) is None:
             raise FrameRejected("member", f"{header.sender_tag.hex()} is not another voter")
         return number
 
@@ -127,6 +163,4 @@ class RaftTransport:
         if self._subscription is not None:
             await self._subscription.close()
             self._subscription = None
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._job = None
+        await end_jobs(self._jobs)

@@ -1,69 +1,123 @@
-"""Opens the control log of a voter: a `SoloLog` if it is the only one, a `RaftLog` if there are several."""
+"""The files of a voter. A mesh that never had more than one voter uses a `SoloLog`, every other one a `RaftLog`.
+
+voter/log, voter/keys                       the only voter
+voter/TAG/raft, voter/TAG/keys, .../signed  one of several; voters on one machine have separate folders
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import shutil
 from pathlib import Path
 
 from meshfold.consensus import RaftLog, SoloLog, Wire
+from meshfold.consensus.new_group import write_group
 from meshfold.core.errors import ConfigError
-from meshfold.core.ports import Clock
 from meshfold.mesh.files import write_private
+from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.security import Identity
+from meshfold.security.keys import destroy, sync_folder
 
-__all__ = ("VoterLog", "open_group", "voter_folder")
+__all__ = ("VoterLog", "convert_solo", "erase_keys", "group_folder", "is_solo", "open_group", "open_solo")
 
 VoterLog = SoloLog | RaftLog
 
 
-def voter_folder(state_dir: Path, identity: Identity, voters: Sequence[Identity]) -> Path:
-    """Return the folder of a voter's log and keys. It is created if needed. Voters on one machine have separate folders.
+def is_solo(runtime: Runtime) -> bool:
+    """Whether the mesh has one voter, and nobody ever proposed another."""
+    return runtime.known_voters.number == 0 and len(runtime.known_voters.replicas) == 1
 
-    :raises ConfigError: if the mesh was created with another number of voters
-    """
+
+def group_folder(state_dir: Path, identity: Identity) -> Path:
+    """The folder of one of several voters."""
+    return state_dir / "voter" / identity.tag.hex()
+
+
+def _other_founders(folder: Path, had: str) -> ConfigError:
+    return ConfigError(
+        f"{folder} holds the log of a mesh with {had}",
+        fix="start it with the voters it was founded with; `meshfold voter add` and `remove` change them",
+        item=str(folder),
+    )
+
+
+def open_solo(state_dir: Path, identity: Identity) -> SoloLog:
+    """Open the log of the only voter. Raises as `SoloLog.open`, also if the mesh has several voters."""
     folder = state_dir / "voter"
-    alone = len(voters) == 1
-    if next(folder.glob("*/raft"), None) is not None if alone else (folder / "log").exists():
-        raise ConfigError(
-            f"{folder} holds the log of a mesh with {'several voters' if alone else 'one voter'}",
-            fix="a mesh keeps the voters it was founded with",
-            item=str(folder),
-        )
-    own = folder if alone else folder / identity.tag.hex()
-    own.mkdir(parents=True, exist_ok=True, mode=0o700)
-    return own
+    if (group_folder(state_dir, identity) / "raft").exists():
+        raise _other_founders(folder, "several voters")
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    return SoloLog.open(folder / "log", group=GROUP, node=identity.name, number=raft_id(identity.tag))
 
 
-def open_group(
-    folder: Path, node_folder: Path, identity: Identity, voters: Sequence[Identity], wire: Wire, clock: Clock
-) -> RaftLog:
+def convert_solo(state_dir: Path, identity: Identity) -> None:
+    """Turn the log of the only voter into a Raft group of one, with the same state and indexes. It continues after a crash.
+
+    :raises OSError: if the disk cannot be written; otherwise as `open_solo`
+    """
+    solo, folder = state_dir / "voter", group_folder(state_dir, identity)
+    if not (solo / "log").exists():
+        return
+    if not (folder / "raft").exists():
+        folder.mkdir(exist_ok=True, mode=0o700)
+        shutil.rmtree(folder / "raft.new", ignore_errors=True)
+        log = open_solo(state_dir, identity)
+        try:
+            write_group(folder / "raft.new", raft_id(identity.tag), log.state, log.status().term)
+        finally:
+            log.close()
+        (folder / "raft.new").rename(folder / "raft")
+    if (solo / "keys").exists():
+        (solo / "keys").rename(folder / "keys")
+    sync_folder(folder)
+    sync_folder(solo)
+    shutil.rmtree(solo / "log")
+
+
+def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
     """Open this voter's replica of the log. It takes part after `start`.
 
-    :param node_folder: folder of the node's keys, which also remembers that this identity has voted
     :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh; or if the identity has voted and its
         replica is gone, so that it could vote differently
     :raises StoreDamaged: if acknowledged entries are damaged
     """
-    path, mark = folder / "raft", node_folder / "voted"
-    names = {raft_id(one.tag): one.name for one in voters}
-    if mark.exists() and not (path / "state").exists():
+    identity, state_dir, founders = runtime.identity, runtime.context.state_dir, None
+    if runtime.known_voters.number == 0 and runtime.is_voter:
+        if len(runtime.voters) == 1:
+            convert_solo(state_dir, identity)
+        elif (state_dir / "voter" / "log").exists():
+            raise _other_founders(state_dir / "voter", "one voter")
+        else:
+            founders = sorted(raft_id(one.tag) for one in runtime.voters)
+    path, mark = group_folder(state_dir, identity) / "raft", runtime.store.restart_state.folder / "voted"
+    # A voter that is no founder got its log as a learner.
+    has_voted = mark.exists() or (runtime.is_voter and founders is None)
+    if has_voted and not (path / "state").exists():
         raise ConfigError(
             f"{identity.name} has voted, and its log {path} is gone: under the same identity it could vote otherwise",
-            fix="put the folder back; the other voters go on without it",
+            fix=f"put the folder back; or join a new node, and run `meshfold voter replace {identity.name} NEW`",
             item=str(path),
         )
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     log = RaftLog.open(
         path,
         group=GROUP,
         node=raft_id(identity.tag),
-        names=lambda number: names.get(number, f"{number:016x}"),
-        founders=sorted(names),
+        names=lambda number: runtime.directory.name_of(number.to_bytes(8, "big")),
+        founders=founders,
         wire=wire,
-        clock=clock,
+        clock=runtime.clock.physical,
         seed=int.from_bytes(os.urandom(8), "big"),
     )
     write_private(mark, b"")
     return log
+
+
+def erase_keys(state_dir: Path, identity: Identity) -> None:
+    """Overwrite and remove the keys of a former voter. Its log stays: it has the votes, in case the node is added again."""
+    folder = group_folder(state_dir, identity) / "keys"
+    for path in folder.glob("*.key"):
+        destroy(path)
+    shutil.rmtree(folder, ignore_errors=True)

@@ -1,37 +1,40 @@
-"""`VoterServices`: what runs only on a voter - the control log, its handlers, and on the voter with the issuer joins and logins."""
+"""`VoterServices`: what runs only on a voter - the control log, its handlers, joins and logins."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.core.ports import LogStatus
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.ports import LogStatus, Subscribed, TransportEvent
 from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.join_server import JoinServer
+from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.voter.admissions import Admissions
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
+from meshfold.mesh.voter.former_issuers import FormerIssuers
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
-from meshfold.security import Grant, Identity, PolicyRecord
+from meshfold.mesh.voter.voter_changes import VoterChanges
+from meshfold.security import PolicyRecord
 
 __all__ = ("VoterServices",)
 
-#: Timeout of the query that registers a node which joined, in seconds.
-ADMIT_S: Final = 5.0
+#: Seconds between two checks for work that the last leader left, and between two checks of the authority's folder.
+LEAD_S: Final = 0.5
+FOLDER_S: Final = 5.0
 
 
 class VoterServices:
@@ -60,19 +63,23 @@ class VoterServices:
         self._clock_check = clock_check
         self._bridges = bridges
         self._fail = fail
+        #: the certificate of this voter's issuer that was last published
+        self._announced = b""
+        #: when this voter's issuer expires, and when the first fleet is left without a token; ms since 1970
+        self.expires_ms: dict[str, int] = {}
         #: None until `open`, and on a node that is not a voter
         self.control: Control | None = None
         self.login_revoker: LoginRevoker | None = None
         self._contacts: ContactHandlers | None = None
         self._keys: KeyHandlers | None = None
-        self._joins: _Joins | None = None
-        self._watch: asyncio.Task[None] | None = None
+        self._admissions: Admissions | None = None
+        self._jobs: list[asyncio.Task[None]] = []
+        self._subscriptions: list[Subscribed] = []
+        runtime.transport.on_event(self._on_transport_event)
         policy_sync.on_policy(self._on_policy)
 
     async def open(self) -> None:
         """Open the control log and answer the queries for voters. Raises as `Control.open`."""
-        if not self._runtime.is_voter:
-            return
         runtime, requester, responder = self._runtime, self._requester, self._responder
         control = await Control.open(runtime, requester, responder, self._policy_sync)
         self.control = control
@@ -80,25 +87,73 @@ class VoterServices:
         self._contacts = ContactHandlers(
             runtime, responder, self._bridges, control.members, self._clock_check
         )
-        GrantHandlers(runtime, requester, responder, leader, control)
+        grants = GrantHandlers(runtime, requester, responder, leader, control)
         MemberHandlers(runtime, leader, control)
         self._keys = KeyHandlers(runtime, requester, leader, control, self._policy_sync, self._clock_check)
+        self._admissions = Admissions(runtime, self._voter_client, leader, control, grants)
+        voter_list, issuers = self._policy_sync.voter_list, FormerIssuers(runtime, control, grants.revoking)
+        changes = VoterChanges(runtime, requester, responder, control, voter_list, issuers)
+        runtime.directory.is_recorded = control.members.is_recorded
+        self._voter_client.answers_itself = True
+        self._subscriptions.append(await responder.listen_as_voter())
+        self._subscriptions.append(await voter_list.serve())
+        self._repeat("change of voters", LEAD_S, partial(self._follow_leader, control, changes))
+        self._repeat("former issuers", FOLDER_S, issuers.revoke_due)
+
+    def _repeat(self, subject: str, pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
+        """Do some work regularly. Its errors are problems of this node, except for those that pass."""
+
+        async def run() -> None:
+            while True:
+                try:
+                    await work()
+                    self._runtime.problems.clear(subject)
+                except TRANSIENT:
+                    pass
+                except (MeshfoldError, OSError) as error:
+                    self._runtime.problems.report(subject, f"{subject}: {error}")
+                await asyncio.sleep(pause_s)
+
+        self._jobs.append(self._runtime.loop.create_task(run()))
+
+    async def _follow_leader(self, control: Control, changes: VoterChanges) -> None:
+        if control.log.status().leader is None:
+            # The leader may be a voter that this one does not know yet.
+            self._policy_sync.voter_list.ask()
+        if self.login_revoker is not None:
+            self.login_revoker.check_lead()
+        await changes.finish()
+
+    async def _follow_folder(self, control: Control, admissions: Admissions) -> None:
+        """Tell the mesh what commands have changed in the authority's folder: a renewed issuer, and tokens."""
+        await asyncio.to_thread(control.authority.reload_issuer)
+        certificate = control.authority.issuer.certificate.raw
+        if certificate != self._announced:
+            self._runtime.known_voters.take(VoterState(certificates=(certificate,)))
+            await self._policy_sync.voter_list.publish()
+            self._announced = certificate
+        self.expires_ms = {"issuer": control.authority.issuer.certificate.not_after_ms}
+        if (until_ms := admissions.invites.fleets_until_ms(self._runtime.clock.now_ms())) is not None:
+            self.expires_ms["join_token"] = until_ms
+        await admissions.upload_all()
+        if control.leads and self._clock_check.confirmed:
+            await admissions.invites.prune(self._runtime.clock.now_ms())
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if self.login_revoker is not None:
+            self.login_revoker.on_transport_event(event)
 
     async def start(self) -> None:
         """Publish the policy, and admit nodes with join tokens. Call it when this node has its keys."""
-        if self.control is None or self._keys is None:
+        if self.control is None or self._keys is None or self._admissions is None:
             return
-        self._watch = asyncio.get_running_loop().create_task(self._watch_log(self.control))
+        self._jobs.append(self._runtime.loop.create_task(self._watch_log(self.control)))
         # An earlier run may have ended before it had erased all shredded keys.
         self._on_policy(self._runtime.policy.record)
         self._keys.start()
-        folder = self._runtime.context.authority_dir
-        # Of several voters that can read the authority, the first one uses it.
-        if folder is not None and self._runtime.is_ours(self._runtime.voters[0]):
-            authority = AuthorityFolder.open(folder)
-            self.login_revoker = LoginRevoker(self._runtime, authority, self.control.log, self._clock_check)
-            self._joins = _Joins(self._runtime, self._voter_client, authority, self.control)
-            await self._joins.server.start()
+        self.login_revoker = LoginRevoker(self._runtime, self.control, self._clock_check)
+        self._repeat("issuer", FOLDER_S, partial(self._follow_folder, self.control, self._admissions))
+        await self._admissions.server.start()
 
     async def _watch_log(self, control: Control) -> None:
         """End the node when its log cannot continue. A restart of the program may repair it."""
@@ -140,10 +195,13 @@ class VoterServices:
 
     async def stop(self) -> None:
         """Stop everything that talks to other nodes. The log stays open until `close`."""
-        if self._watch is not None:
-            await end_jobs((self._watch,))
-        if self._joins is not None:
-            await self._joins.server.close()
+        await end_jobs(self._jobs)
+        self._jobs.clear()
+        self._voter_client.answers_itself = False
+        while self._subscriptions:
+            await self._subscriptions.pop().close()
+        if self._admissions is not None:
+            await self._admissions.server.close()
         if self.login_revoker is not None:
             await self.login_revoker.close()
         if self._keys is not None:
@@ -152,54 +210,9 @@ class VoterServices:
             await self.control.leave()
 
     async def close(self) -> None:
-        """Close the control log."""
-        if self.control is not None:
-            await self.control.close()
-
-
-class _Joins:
-    """Registers the nodes that the join server admits."""
-
-    def __init__(
-        self, runtime: Runtime, voter_client: VoterClient, authority: AuthorityFolder, control: Control
-    ) -> None:
-        self._runtime = runtime
-        self._voter_client = voter_client
-        self._members = control.members
-        self._jobs: set[asyncio.Task[dict[str, Any]]] = set()
-        #: keys of nodes that were admitted and are not in the control log yet, by name
-        self._admitted: dict[str, bytes] = {}
-        self.server = JoinServer(
-            authority,
-            runtime.transport,
-            runtime.subjects,
-            runtime.clock,
-            url=runtime.context.url,
-            voters=runtime.context.voters,
-            reject=runtime.refusals.reject,
-            admitted=self._on_admitted,
-            check_name=self._check_name,
-        )
-
-    def _check_name(self, name: str, node_pub: bytes) -> None:
-        if self._admitted.get(name, node_pub) != node_pub:
-            raise ConfigError(f"another node is joining as {name}", fix="choose another name", item=name)
-        self._members.check_free(name, node_pub)
-
-    def _on_admitted(self, identity: Identity, grants: list[Grant]) -> None:
-        self._admitted[identity.name] = identity.node_pub
-        args = {"identity": identity.raw.hex(), "grants": [grant.raw.hex() for grant in grants]}
-        job = self._runtime.loop.create_task(self._voter_client.ask("member_admit", args, ADMIT_S))
-        self._jobs.add(job)
-        job.add_done_callback(partial(self._on_registered, identity.name))
-
-    def _on_registered(self, name: str, job: asyncio.Task[dict[str, Any]]) -> None:
-        self._jobs.discard(job)
-        self._admitted.pop(name, None)
-        if job.cancelled():
-            return
-        if error := job.exception():
-            # The node is registered when it asks for its keys.
-            self._runtime.problems.report("joined", f"{name} joined and was not noted: {error}")
-        else:
-            self._runtime.problems.clear("joined")
+        """Close the control log. It can be opened again."""
+        control, self.expires_ms = self.control, {}
+        self.control = self.login_revoker = self._contacts = self._keys = self._admissions = None
+        self._runtime.directory.is_recorded = lambda identity: False
+        if control is not None:
+            await control.close()

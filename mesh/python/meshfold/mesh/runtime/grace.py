@@ -1,0 +1,98 @@
+"""The grace period: how long routes keep working without a voter, also over restarts of their nodes.
+
+A node keeps its last key packet in the file `keys`, still sealed to its wrapping key, together with the time at which a voter
+last confirmed the policy: wall clock in ms 8 | key packet
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import CLOCK_MS_MAX
+from meshfold.security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
+
+__all__ = ("SavedKeys", "check_grace", "duration_text")
+
+#: The time is saved so often in a grace period. After a crash the period ends that much earlier.
+SAVES: Final = 30
+
+
+def check_grace(seconds: float) -> int:
+    """Return a grace period in ms.
+
+    :raises ConfigError: if it is shorter than 15 s or longer than 30 days
+    """
+    if not GRACE_MS_MIN <= seconds * 1000 <= GRACE_MS_MAX:
+        raise ConfigError(
+            f"the grace period cannot be {seconds:g} s", fix="choose 15 s to 30 days", item="grace"
+        )
+    return int(seconds * 1000)
+
+
+def duration_text(ms: int) -> str:
+    """Format a duration for people, rounded down."""
+    for unit, size in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
+        if ms >= 2 * size:
+            return f"{ms // size} {unit}"
+    return f"{ms // 1000} s"
+
+
+class SavedKeys:
+    """The file `keys` of one node."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._files = runtime.store.restart_state
+        self._path = self._files.folder / "keys"
+        self._packet = b""
+        #: when the file was written last, by the monotonic clock
+        self._saved_ms = 0
+
+    def keep(self, packet: bytes) -> None:
+        """Save a newer packet soon."""
+        self._packet = packet
+        self.save()
+
+    def confirmed(self) -> None:
+        """Note that a voter confirmed the policy."""
+        if self._runtime.clock.mono_ms() - self._saved_ms >= self._runtime.policy.record.grace_ms // SAVES:
+            self.save()
+
+    def save(self) -> None:
+        """Write the file soon."""
+        clock = self._runtime.clock
+        age_ms = self._runtime.policy.age_ms(clock.mono_ms())
+        if self._files.writer is not None and age_ms is not None and self._packet:
+            self._saved_ms = clock.mono_ms()
+            self._files.writer.put(
+                self._path, max(0, clock.now_ms() - age_ms).to_bytes(8, "big") + self._packet
+            )
+
+    def erase(self) -> None:
+        """Forget the packet, because this node may not use it any more."""
+        self._packet = b""
+        if self._files.writer is not None:
+            self._files.writer.put(self._path, b"")
+
+    def resume(self) -> bool:
+        """Use the saved keys for what is left of the grace period. Return whether there are any, and time is left.
+
+        A clock that was set back does not say how much is left, so nothing is.
+        """
+        runtime = self._runtime
+        try:
+            raw = self._path.read_bytes()
+            age_ms = runtime.clock.now_ms() - int.from_bytes(raw[:8], "big")
+            if (
+                not runtime.policy.record.signatures
+                or not -CLOCK_MS_MAX <= age_ms < runtime.policy.record.grace_ms
+            ):
+                return False
+            runtime.keyring.install(raw[8:], runtime.voters_by_tag)
+        except (OSError, FrameRejected):
+            return False
+        self._packet = raw[8:]
+        runtime.policy.resume(runtime.clock.mono_ms() - max(0, age_ms))
+        return True

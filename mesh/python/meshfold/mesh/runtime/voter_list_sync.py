@@ -1,0 +1,125 @@
+"""Keeps the voter list of a node current, and on disk.
+
+Voters publish the list when it changes. A node asks for it whenever it connects, and when the voters that it knows do not
+answer. These messages are not sealed: a node may know none of today's voters, and the root key signed their content.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Final
+
+from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.errors import FrameRejected, GrantDenied
+from meshfold.core.ports import Message, Subscribed, TransportEvent
+from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
+from meshfold.mesh.files import write_private
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security.allowance import Allowance
+
+__all__ = ("VoterListSync",)
+
+#: The shortest time between two requests of this node.
+ASK_MS: Final = 500
+#: Answers to one node: at once, and again each second.
+ANSWERS_MAX: Final = 32
+ANSWERS_PER_S: Final = 4
+
+
+class VoterListSync:
+    """Receives the voter list at one node. At a voter it also sends it."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._known = runtime.known_voters
+        self._asked_ms = -ASK_MS
+        self.subscribed = False
+        self._answers = Allowance(ANSWERS_MAX, ANSWERS_PER_S)
+        self._saving = asyncio.Lock()
+        self._saved: VoterState | None = None
+        self._jobs = BackgroundTasks()
+        self._known.on_change(lambda: self._jobs.start(self._save_or_report()))
+
+    async def start(self) -> None:
+        """Subscribe, and ask for the list. With a login from a version that had no voter lists, this waits for the next login."""
+        await self._subscribe()
+        self._runtime.transport.on_event(self._on_transport_event)
+
+    async def _subscribe(self) -> None:
+        runtime = self._runtime
+        try:
+            for tag in () if self.subscribed else (None, runtime.identity.tag):
+                await runtime.transport.subscribe(runtime.subjects.voter_list(tag), self._on_list)
+        except GrantDenied:
+            return
+        self.subscribed = True
+        self.ask()
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if event.kind == "connected":
+            self._jobs.start(self._subscribe())
+
+    def _digest(self) -> bytes:
+        return hashlib.sha256(self._known.state().encode()).digest()
+
+    def ask(self) -> None:
+        """Ask for the list, at most once in `ASK_MS`. Only voters that know something else answer."""
+        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        if self.subscribed and now_ms - self._asked_ms >= ASK_MS:
+            self._asked_ms = now_ms
+            subject = runtime.subjects.voter_list_wanted(runtime.identity.tag)
+            self._jobs.start(runtime.transport.publish(subject, self._digest()))
+
+    def _on_list(self, message: Message) -> None:
+        try:
+            self._known.take(VoterState.decode(message.data))
+        except FrameRejected as error:
+            self._runtime.refusals.reject(error.reason, message.subject)
+
+    async def serve(self) -> Subscribed:
+        """Answer the requests of other nodes, until the subscription is closed."""
+        runtime = self._runtime
+        return await runtime.transport.subscribe(runtime.subjects.voter_list_wanted(None), self._on_request)
+
+    def _on_request(self, message: Message) -> None:
+        if message.data == self._digest():
+            return
+        try:
+            tag = bytes.fromhex(message.subject[-16:])
+            self._answers.spend(tag, 1, self._runtime.clock.mono_ns())
+        except FrameRejected as error:
+            self._runtime.refusals.reject(error.reason, message.subject)
+        except ValueError:
+            self._runtime.refusals.reject("address", message.subject)
+        else:
+            self._jobs.start(self.publish(tag))
+
+    async def publish(self, to: bytes | None = None) -> None:
+        """Send the list to the node with a tag, or to all."""
+        await self._runtime.transport.publish(
+            self._runtime.subjects.voter_list(to), self._known.state().encode()
+        )
+
+    async def save(self) -> None:
+        """Write what is known. It is on disk on return, unless this node keeps no state there.
+
+        :raises OSError: if it cannot be written
+        """
+        async with self._saving:
+            files, state = self._runtime.store.restart_state, self._known.state()
+            if files.writer is not None and state != self._saved:
+                await asyncio.to_thread(write_private, files.folder / VOTER_LIST_FILE, state.encode())
+                self._saved = state
+
+    async def _save_or_report(self) -> None:
+        try:
+            await self.save()
+            self._runtime.problems.clear("voter list")
+        except OSError as error:
+            self._runtime.problems.report("voter list", f"the voter list cannot be saved: {error}")
+
+    async def close(self) -> None:
+        """Finish writing, and stop."""
+        async with self._saving:
+            await self._jobs.close()

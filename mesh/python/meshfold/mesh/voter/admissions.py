@@ -1,0 +1,138 @@
+"""Admits nodes at a voter. Every voter receives the join requests, and the one that leads answers them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+from typing import Any, Final
+
+import msgspec
+from meshfold.core.errors import ConfigError
+from meshfold.mesh.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named
+from meshfold.mesh.enrolment.join_server import JoinServer
+from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.authorization import require_admin
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.grant_handlers import GrantHandlers
+from meshfold.mesh.voter.invite_log import InviteLog
+from meshfold.security import Grant, Identity
+
+__all__ = ("Admissions",)
+
+ASK_S: Final = 2.0
+
+
+class Admissions:
+    """The join server of one voter, and its `Registry`."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        voter_client: VoterClient,
+        handlers: Handlers,
+        control: Control,
+        grants: GrantHandlers,
+    ) -> None:
+        self._runtime = runtime
+        self._voter_client = voter_client
+        self._control = control
+        self._grants = grants
+        self._files = Invites(control.authority)
+        self.invites = InviteLog(control.log, control.authority)
+        self.server = JoinServer(
+            control.authority,
+            runtime.transport,
+            runtime.subjects,
+            runtime.clock,
+            url=runtime.context.url,
+            registry=self,
+            reject=runtime.refusals.reject,
+        )
+        handlers.answers("invite_put", self.put)
+        handlers.answers("invite_ls", self.listing)
+        handlers.answers("invite_withdraw", self.withdraw)
+
+    async def upload_all(self) -> None:
+        """Copy to the log what was made or withdrawn in this voter's folder."""
+        for token_id in await asyncio.to_thread(self._files.ids):
+            await self._upload(token_id)
+
+    async def _upload(self, token_id: bytes) -> None:
+        if self.invites.knows(token_id, withdrawn=True):
+            return
+        invite = withdrawn = self._files.find_withdrawn(token_id)
+        if invite is None and not self.invites.knows(token_id):
+            invite = self._files.find(token_id)
+        if invite is not None and invite.token.expires_ms + KEPT_MS >= self._runtime.clock.now_ms():
+            if withdrawn is not None:
+                invite.admissions.clear()
+            args = {"invite": msgspec.msgpack.encode(invite).hex(), "withdrawn": withdrawn is not None}
+            await self._voter_client.ask("invite_put", args, ASK_S)
+
+    async def find(self, token_id: bytes) -> Invite | None:
+        """Return the invite of a token with all its uses, or None.
+
+        :raises NotLeader, NoQuorum: if this voter may not decide
+        """
+        await self._upload(token_id)
+        await self._control.policy_store.lead()
+        return self.invites.find(token_id)
+
+    async def record(self, invite: Invite, admission: Admission) -> None:
+        """Record the next use of an invite in the log. The folder gets a copy, for `meshfold invite --list` at a single voter."""
+        await self.invites.use(invite, admission)
+        with contextlib.suppress(ConfigError):
+            used = msgspec.structs.replace(invite, admissions=[*invite.admissions, admission])
+            await asyncio.to_thread(self._files.save, used)
+
+    async def register(self, identity: Identity, grants: list[Grant]) -> None:
+        """Record an admitted node and its grants, unless that was done."""
+        members = self._control.members
+        if members.by_name(identity.name) is None and not self._runtime.is_retired(identity):
+            await self._grants.note_renewable(grants)
+            await members.note(self._runtime.directory.admit(identity.raw))
+
+    def check_name(self, name: str, node_pub: bytes) -> None:
+        """Raise `ConfigError` if another member has the name."""
+        self._control.members.check_free(name, node_pub)
+
+    def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
+        """Return the identity records of the voters, and their list."""
+        return tuple(one.raw for one in self._runtime.voters), self._runtime.known_voters.state()
+
+    async def put(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""
+        if sender.tag not in self._runtime.known_voters.replicas:
+            require_admin(self._runtime.book, sender, "invite nodes")
+        invite = msgspec.msgpack.decode(bytes.fromhex(args["invite"]), type=Invite)
+        if args.get("withdrawn"):
+            await self.invites.withdraw(invite)
+        else:
+            self._check_proof(sender, args)
+            await self.invites.add(invite)
+        return {}
+
+    def _check_proof(self, sender: Identity, args: dict[str, Any]) -> None:
+        """Return if an invite comes from a voter or its folder. An administrator without an issuer may not make tokens."""
+        expected = self._files.proof(bytes.fromhex(args["invite"]))
+        if not hmac.compare_digest(bytes.fromhex(args.get("proof", "")), expected):
+            self._runtime.require_voter(sender)
+
+    async def listing(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `invite_ls`: the tokens, without their secrets."""
+        require_admin(self._runtime.book, sender, "list tokens")
+        return {"invites": [describe(one, self._runtime.clock.now_ms()) for one in self.invites.all()]}
+
+    async def withdraw(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `invite_withdraw`: withdraw the token whose id begins so.
+
+        :raises ConfigError: if no token matches, or several do
+        """
+        require_admin(self._runtime.book, sender, "withdraw tokens")
+        invite = named(self.invites.all(), str(args.get("id", "")))
+        await self.invites.withdraw(invite)
+        return describe(invite, self._runtime.clock.now_ms())

@@ -1,0 +1,111 @@
+"""Ends the issuer of a removed voter, without locking out the nodes that it admitted.
+
+The leader signs a copy of each grant of that issuer which the control log has. Running nodes fetch the copies, and a new
+identity. After `HANDOVER_S` the issuer's keys are revoked. A node that was away gets its copies when it returns: the voters
+recognise its old identity by the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Final
+
+from meshfold.mesh.enrolment.local_enrolment import operator_of
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked
+from meshfold.mesh.voter.voter_log import VoterLog
+from meshfold.security import Grant, IssuerCertificate
+
+__all__ = ("FormerIssuers", "copies_of")
+
+#: Prefix of the log keys that have the copy of a grant, before the hash of the original.
+COPIES: Final = "grant-copy/"
+#: Seconds in which running nodes fetch new credentials.
+HANDOVER_S: Final = 60.0
+
+
+def copies_of(log: VoterLog, hashes: set[bytes]) -> set[bytes]:
+    """The hashes of these grants, of their copies and of their originals. They are revoked together."""
+    pairs = [
+        {bytes.fromhex(key.removeprefix(COPIES)), Grant.parse(saved.value).hash}
+        for key, saved in log.state.snapshot(COPIES).items()
+    ]
+    found = set(hashes)
+    while more := [pair for pair in pairs if len(pair & found) == 1]:
+        found.update(*more)
+    return found
+
+
+class FormerIssuers:
+    """Ends issuers at the voter that leads. Its methods raise as the log.
+
+    :param revoking: held while a grant is revoked
+    """
+
+    def __init__(self, runtime: Runtime, control: Control, revoking: asyncio.Lock) -> None:
+        self._runtime = runtime
+        self._control = control
+        self._revoking = revoking
+        #: since when this voter knows that an issuer is a former one, by the clock of the event loop
+        self._since_s: dict[bytes, float] = {}
+
+    async def copy_grants(self, issuer: IssuerCertificate) -> None:
+        """Sign the grants of an issuer again, except for that of the operator at its voter. Idempotent."""
+        control = self._control
+        operator = control.members.by_name(operator_of(issuer.identity_pub))
+        for saved in (await control.log.snapshot(GRANTS)).values():
+            if issuer.grant_pub in saved.value:
+                grant = Grant.parse(saved.value)
+                if grant.links[-1].issuer_pub == issuer.grant_pub and (
+                    operator is None or operator.tag != grant.tag
+                ):
+                    async with self._revoking:
+                        await self._copy(grant)
+
+    async def _copy(self, grant: Grant) -> None:
+        control, log, now_ms = self._control, self._control.log, self._runtime.clock.now_ms()
+        values, name = log.state.values, grant.hash.hex()
+        renewable, expired = RENEWABLE + name in values, grant.not_after_ms < now_ms
+        if is_revoked(grant, control.policy_store.record.revoked) or (expired and not renewable):
+            return
+        if COPIES + name not in values:
+            made = control.authority.issuer.issue_grant(
+                grant.subject_pub,
+                grant.capabilities,
+                not_before_ms=grant.not_before_ms,
+                not_after_ms=grant.not_after_ms,
+                policy_epoch=grant.policy_epoch,
+                depth_left=grant.links[-1].depth_left,
+            )
+            await log.compare_and_set(COPIES + name, made.raw, 0)
+        copy = Grant.parse(log.state.values[COPIES + name].value)
+        if GRANTS + copy.hash.hex() not in values:
+            if renewable:
+                await log.put(RENEWABLE + copy.hash.hex(), b"")
+            await log.put(GRANTS + copy.hash.hex(), copy.raw)
+
+    async def revoke_due(self) -> None:
+        """Revoke the issuers whose time is over, if this voter leads. Call it regularly at every voter."""
+        known, store, now_s = (
+            self._runtime.known_voters,
+            self._control.policy_store,
+            self._runtime.loop.time(),
+        )
+        former = known.former_issuers()
+        self._since_s = {one.identity_pub: self._since_s.get(one.identity_pub, now_s) for one in former}
+        due = [one for one in former if now_s - self._since_s[one.identity_pub] >= HANDOVER_S]
+        if not due or not self._control.leads:
+            return
+        await store.lead()
+        due = [one for one in due if not known.has_issuer(one.identity_pub)]
+        for issuer in due:
+            await self.copy_grants(issuer)
+        keys = {key for one in due for key in (one.identity_pub, one.grant_pub)}
+        await store.change(
+            lambda old: replace(old, policy_epoch=old.policy_epoch + 1, revoked=old.revoked | keys)
+        )
+        await store.publish()
+        # Until now the issuer could grant itself any key.
+        await store.rotate_all()

@@ -1,0 +1,103 @@
+"""Join tokens and their uses in the control log, so that any voter can admit a node, and no token is used too often.
+
+invite/ID          expiry 8 | the invite, encrypted with a key that only voters have; only the expiry if it was withdrawn
+invite-use/ID/N    the Nth request that used it, and its answer
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+import msgspec
+from meshfold.core.errors import NoQuorum
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.enrolment.invites import KEPT_MS, Admission, Invite
+from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.voter.voter_log import VoterLog
+from meshfold.security import seal_secret, unseal_secret
+
+__all__ = ("InviteLog",)
+
+INVITES: Final = "invite/"
+USES: Final = "invite-use/"
+
+
+class InviteLog:
+    """The invites of the control log. Reads see what this voter has applied; writes raise as the log."""
+
+    def __init__(self, log: VoterLog, authority: AuthorityFolder) -> None:
+        self._log = log
+        self._key = hashlib.sha256(
+            b"MF1 invites\0" + authority.issuer.enrol_private.private_bytes_raw()
+        ).digest()
+
+    def knows(self, token_id: bytes, *, withdrawn: bool = False) -> bool:
+        """Whether the log has a token; with `withdrawn`, whether it has it as withdrawn."""
+        saved = self._log.state.values.get(INVITES + token_id.hex())
+        return saved is not None and not (withdrawn and saved.value[8:])
+
+    def find(self, token_id: bytes) -> Invite | None:
+        """The invite of a token with its uses; None if it is unknown or withdrawn."""
+        values = self._log.state.values
+        saved = values.get(INVITES + token_id.hex())
+        if saved is None or not saved.value[8:]:
+            return None
+        invite = msgspec.msgpack.decode(unseal_secret(saved.value[8:], key=self._key), type=Invite)
+        while (use := values.get(_next_use(invite))) is not None:
+            invite.admissions.append(msgspec.msgpack.decode(use.value, type=Admission))
+        return invite
+
+    def fleets_until_ms(self, now_ms: int) -> int | None:
+        """When the first fleet that has an open token now is left without one; None if none has."""
+        latest = {
+            one.token.name: one.token.expires_ms
+            for one in self.all(now_ms)
+            if one.token.fleet and not one.spent
+        }
+        return min(latest.values(), default=None)
+
+    def all(self, valid_ms: int = 0) -> list[Invite]:
+        """Every invite that is not withdrawn, and has not expired by `valid_ms`, in the order of expiry."""
+        found = (
+            self.find(bytes.fromhex(key.removeprefix(INVITES)))
+            for key, saved in self._log.state.snapshot(INVITES).items()
+            if int.from_bytes(saved.value[:8], "big") >= valid_ms
+        )
+        return sorted((one for one in found if one is not None), key=lambda one: one.token.expires_ms)
+
+    async def add(self, invite: Invite) -> None:
+        """Add an invite and the uses that it names, unless the log knows the token."""
+        unused = msgspec.structs.replace(invite, admissions=[])
+        value = _expiry(invite) + seal_secret(msgspec.msgpack.encode(unused), key=self._key)
+        for admission in invite.admissions:
+            await self._log.compare_and_set(_next_use(unused), msgspec.msgpack.encode(admission), 0)
+            unused.admissions.append(admission)
+        await self._log.compare_and_set(INVITES + invite.token.id.hex(), value, 0)
+
+    async def withdraw(self, invite: Invite) -> None:
+        """Withdraw a token for good."""
+        await self._log.put(INVITES + invite.token.id.hex(), _expiry(invite))
+
+    async def use(self, invite: Invite, admission: Admission) -> None:
+        """Record the use that follows those of `invite`.
+
+        :raises NoQuorum: if another request was recorded in its place
+        """
+        if await self._log.compare_and_set(_next_use(invite), msgspec.msgpack.encode(admission), 0) is None:
+            raise NoQuorum("another request used the token at the same time", fix="try again", group=GROUP)
+
+    async def prune(self, now_ms: int) -> None:
+        """Delete tokens that expired long ago."""
+        for key, saved in self._log.state.snapshot(INVITES).items():
+            if int.from_bytes(saved.value[:8], "big") + KEPT_MS < now_ms:
+                for old in (*self._log.state.snapshot(USES + key.removeprefix(INVITES)), key):
+                    await self._log.delete(old)
+
+
+def _expiry(invite: Invite) -> bytes:
+    return invite.token.expires_ms.to_bytes(8, "big")
+
+
+def _next_use(invite: Invite) -> str:
+    return f"{USES}{invite.token.id.hex()}/{len(invite.admissions)}"

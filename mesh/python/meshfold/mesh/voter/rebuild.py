@@ -1,0 +1,178 @@
+"""Rebuilds the control log from one stopped voter, after a majority of the voters was lost for good.
+
+The lost voters may have decided things that this one never saw, and nodes may know of them. So every counter that nodes compare
+skips ahead: log indexes, which are the fencing tokens, the policy's rank, key epochs, and the number of the voter list.
+
+The log is replaced in one step, and then the voter list. After a crash between the two, the voter finds the list in its log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from meshfold.consensus import Command, Op
+from meshfold.consensus.key_values import KeyValues
+from meshfold.consensus.new_group import read_replica, write_group
+from meshfold.core import SystemClock
+from meshfold.core.errors import ConfigError
+from meshfold.mesh.clocks import HybridClock
+from meshfold.mesh.context import Context
+from meshfold.mesh.enrolment import (
+    AuthorityFolder,
+    Enrolment,
+    MemberFolder,
+    RootLock,
+    enrol_locally,
+    identity_of,
+)
+from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
+from meshfold.mesh.files import write_private
+from meshfold.mesh.runtime.directory import Directory
+from meshfold.mesh.runtime.known_voters import KnownVoters
+from meshfold.mesh.voter.invite_log import INVITES
+from meshfold.mesh.voter.policy_rules import shreddable_below
+from meshfold.mesh.voter.policy_store import POLICY_KEY, VOTERS_KEY
+from meshfold.mesh.voter.raft_transport import raft_id
+from meshfold.mesh.voter.shared_keys import PREFIX as KEYS
+from meshfold.mesh.voter.voter_changes import NEXT_KEY
+from meshfold.mesh.voter.voter_log import convert_solo, group_folder, open_solo
+from meshfold.security import Epochs, KeyStore, KeyTree, PolicyRecord, Raise, voters_hash
+from meshfold.security.voter_list import Voter, VoterList
+
+__all__ = ("MAY_BE_LOST", "Rebuilt", "rebuild")
+
+#: How far the counters skip ahead. Indexes and list numbers also follow the clock, so a second rebuild from one backup is newer.
+INDEXES_SKIPPED: Final = 1 << 32
+POLICIES_SKIPPED: Final = 1 << 16
+EPOCHS_SKIPPED: Final = 256
+
+MAY_BE_LOST: Final = (
+    "revocations: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
+    "grants and members: nodes that run show theirs again; others may have to join again",
+    "values that applications wrote to the control log",
+    "keys of later epochs, and with them recordings of that time",
+    "uses of join tokens, so all tokens are withdrawn",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Rebuilt:
+    """What a rebuild starts from. Whatever was decided after `last_index` is lost."""
+
+    voter: str
+    last_index: int
+    #: names of the other voters, which are retired
+    retired: tuple[str, ...]
+
+
+def rebuild(context: Context, name: str, lock: RootLock, *, dry_run: bool = False) -> Rebuilt:
+    """Make the stopped voter `name` the only voter of its mesh. It is on disk on return. Blocks.
+
+    :param dry_run: change nothing
+    :raises ConfigError: if the node runs or is no voter, or the lock is the wrong one
+    :raises StoreDamaged: if its log is damaged
+    :raises OSError: if the disk cannot be written; call this again
+    """
+    if context.authority_dir is None:
+        raise _no_voter(name)
+    authority, now_ms = AuthorityFolder.open(context.authority_dir), time.time_ns() // 1_000_000
+    root, own = authority.root(lock), _enrolment(context, name, now_ms)
+    known = KnownVoters(Directory(own.trust, HybridClock(SystemClock())), own.voters)
+    known.load(context)
+    identity, folder = own.identity, group_folder(context.state_dir, own.identity)
+    with contextlib.closing(own.store.restart_state) as files:
+        files.acquire()
+        state, term = _read(context.state_dir, own, known)
+        lost = [one for one in known.replicas.values() if one.tag != identity.tag]
+        found = Rebuilt(name, state.applied, tuple(one.name for one in lost))
+        if dry_run:
+            return found
+        if authority.due(now_ms):
+            authority.renew(lock, now_ms)
+        voter = Voter(identity, authority.issuer.certificate)
+        voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
+        if known.number == 0 and len(known.voters) == 1:
+            convert_solo(context.state_dir, identity)
+        tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
+        record = _policy(state, own, tree, {one.node_pub for one in lost}, now_ms)
+        _rewrite(state, record, voters)
+        # The original of a backup may have started again. With an incarnation in between, this copy is not taken for its clone.
+        files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
+        write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
+        known.take(VoterState(voters.encode()))
+        write_private(files.folder / VOTER_LIST_FILE, known.state().encode())
+    return found
+
+
+def _no_voter(name: str) -> ConfigError:
+    return ConfigError(
+        f"{name} has no control log here", fix="name the folder of a voter, or of its backup", item="--dir"
+    )
+
+
+def _enrolment(context: Context, name: str, now_ms: int) -> Enrolment:
+    if name == context.member:
+        return MemberFolder.open(context.state_dir).enrolment()
+    return enrol_locally(context, identity_of(context, name).name, now_ms)
+
+
+def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValues, int]:
+    path = group_folder(state_dir, own.identity) / "raft"
+    if own.identity.tag not in known.by_tag:
+        raise _no_voter(own.identity.name)
+    if path.exists():
+        state, term = read_replica(path, raft_id(own.identity.tag))
+    elif (state_dir / "voter" / "log").exists():
+        with contextlib.closing(open_solo(state_dir, own.identity)) as log:
+            state, term = log.state, log.status().term
+    else:
+        state, term = KeyValues(), 0
+    if POLICY_KEY not in state.values:
+        raise _no_voter(own.identity.name)
+    return state, term
+
+
+def _policy(state: KeyValues, own: Enrolment, tree: KeyTree, lost: set[bytes], now_ms: int) -> PolicyRecord:
+    """The next policy. As a node, this voter may have received a newer one than its log has."""
+    raws = filter(None, (state.values[POLICY_KEY].value, own.store.restart_state.policy()))
+    old = max(map(PolicyRecord.parse, raws), key=lambda one: one.rank)
+    epoch = old.policy_epoch + POLICIES_SKIPPED
+    new = replace(
+        old,
+        voters=voters_hash((own.identity,)),
+        policy_epoch=epoch,
+        log_index=old.log_index + POLICIES_SKIPPED,
+        revoked=old.revoked | lost,
+        epochs=_new_keys(tree, old.epochs, epoch, now_ms),
+    )
+    return replace(new, signatures=(new.sign(own.keys),))
+
+
+def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> Epochs:
+    """Replace every key. No older one is needed afterwards, so it does not matter which of them this voter has."""
+    store, root = tree.store, epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
+    store.draw_members(max((one[0] for one in store.members()), default=0) + EPOCHS_SKIPPED, now_ms)
+    store.draw_roots(root)
+    raises = [Raise((), root, now_ms, policy_epoch, tree.commitments((), (root,)))]
+    for path in shreddable_below(epochs, [()]):
+        one = Raise(
+            path, epochs.timeline(path)[-1][1][-1] + EPOCHS_SKIPPED, now_ms, policy_epoch, shreddable=True
+        )
+        store.draw_outside(path, one.epoch)
+        raises.append(replace(one, kc=tree.outside_commitments(path, one.vector)))
+    return epochs.with_raises(raises, now_ms)
+
+
+def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList) -> None:
+    """Change the state. The voter finishes the rebuild like any change of voters, and lists its keys again."""
+    values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
+    values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
+    commands = [Command(Op.PUT, key, value) for key, value in values.items()]
+    commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
+    for index, command in enumerate(commands, max(state.applied + INDEXES_SKIPPED, voters.issued_ms << 6)):
+        state.apply(index, command)

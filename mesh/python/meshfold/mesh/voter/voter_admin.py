@@ -1,0 +1,238 @@
+"""The operator's side of changing the voters: proposes a voter list with the root key, and asks until it is in force."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.subjects import GROUP
+from meshfold.security import Authority, Identity, IssuerCertificate
+from meshfold.security.voter_list import VOTERS_MAX, Voter, VoterList
+
+__all__ = ("VoterAdmin", "list_voters")
+
+ASK_S: Final = 5.0
+PAUSE_S: Final = 0.1
+PAUSE_S_MAX: Final = 1.0
+
+
+async def _states(
+    runtime: Runtime, requester: Requester, nodes: Iterable[Identity]
+) -> dict[bytes, dict[str, Any]]:
+    """The answers to `voter_state` by tag, of the nodes that respond."""
+    found: dict[bytes, dict[str, Any]] = {}
+
+    async def ask(node: Identity) -> None:
+        with contextlib.suppress(MeshfoldError, ValueError):
+            answer = await requester.ask(node, "voter_state", {}, ASK_S)
+            runtime.known_voters.take(VoterState.decode(bytes.fromhex(answer["voter_state"])))
+            raw = bytes.fromhex(answer["certificate"])
+            found[node.tag] = answer | {"certificate": IssuerCertificate.parse(raw) if raw else None}
+
+    await asyncio.gather(*map(ask, nodes))
+    return found
+
+
+async def list_voters(runtime: Runtime, requester: Requester) -> dict[str, Any]:
+    """Ask every voter and learner for its state. This needs no majority."""
+    known, rows = runtime.known_voters, list[dict[str, Any]]()
+    states = await _states(runtime, requester, known.replicas.values())
+    for tag, identity in known.replicas.items():
+        state = states.get(tag, {})
+        certificate = state.get("certificate")
+        rows.append(
+            {
+                "name": identity.name,
+                "id": tag.hex(),
+                "role": "learner"
+                if tag not in known.by_tag
+                else "leader"
+                if state.get("leads")
+                else "follower",
+                "responds": state.get("applied") is not None,
+                "applied": state.get("applied"),
+                "trouble": state.get("trouble", ""),
+                "issuer_until_ms": certificate.not_after_ms if certificate else None,
+            }
+        )
+    leader = next((row["name"] for row in rows if row["role"] == "leader"), None)
+    record = runtime.policy.record
+    grace_s = record.grace_ms / 1000 if record.signatures else None
+    return {"number": known.number, "leader": leader, "grace_s": grace_s, "voters": rows}
+
+
+class VoterAdmin:
+    """Changes the voters through an administrator's node that runs beside an authority.
+
+    Every method continues an interrupted call, and does nothing if its work is done. They raise `ConfigError` if the change is
+    refused, and `NoQuorum` if it is not finished in time; the voters may still finish it then.
+
+    :param wait_s: seconds that one change may take
+    :param progress: called with a sentence whenever the change waits for something else
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        voter_client: VoterClient,
+        root: Authority,
+        *,
+        wait_s: float = 60.0,
+        progress: Callable[[str], object] = lambda text: None,
+    ) -> None:
+        assert runtime.context.authority_dir is not None
+        self._authority = AuthorityFolder.open(runtime.context.authority_dir)
+        self._runtime = runtime
+        self._known = runtime.known_voters
+        self._requester = requester
+        self._voter_client = voter_client
+        self._root = root
+        self._wait_s = wait_s
+        self._progress = progress
+
+    async def add(self, name: str) -> None:
+        """Make a running member a voter."""
+        await self._drive(partial(self._with, name))
+
+    async def remove(self, name: str) -> None:
+        """Make a voter or learner an ordinary member."""
+        await self._drive(partial(self._without, name))
+
+    async def replace(self, old: str, new: str) -> None:
+        """Add `new`, remove `old`, and retire it."""
+        if old == new:
+            raise ConfigError(f"{old} cannot replace itself", fix="join a node with another name", item=new)
+        await self._check_known(old)
+        await self.add(new)
+        await self.remove(old)
+        await self._voter_client.ask("member_retire", {"node": old}, ASK_S)
+
+    async def _ask(self, args: dict[str, Any]) -> str:
+        answer = await self._voter_client.ask("voter_change", args, ASK_S)
+        self._known.take(VoterState.decode(bytes.fromhex(answer["voter_state"])))
+        return str(answer["waiting"])
+
+    async def _drive(self, propose: Callable[[], Awaitable[VoterList | None]]) -> None:
+        """Submit proposals until there is nothing to propose. That is decided by the signed list, not by a voter's word."""
+        loop, said, pause_s = self._runtime.loop, "", PAUSE_S
+        deadline = loop.time() + self._wait_s
+        while True:
+            try:
+                await self._ask({})
+                if (proposal := await propose()) is None:
+                    return
+                waiting = await self._ask({"proposal": proposal.encode().hex()})
+                if self._known.number >= proposal.number:
+                    continue
+            except TRANSIENT as error:
+                waiting = error.what
+            if loop.time() > deadline:
+                raise NoQuorum(
+                    f"the change of voters is not finished after {self._wait_s:g} s: {waiting}",
+                    fix="see `meshfold voter ls`; the same command continues the change",
+                    group=GROUP,
+                )
+            if waiting and waiting != said:
+                self._progress(said := waiting)
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, PAUSE_S_MAX)
+
+    def _voters(self) -> list[Voter]:
+        if self._known.current is not None:
+            return list(self._known.current.voters)
+        return [Voter(one, self._authority.issuer.certificate) for one in self._known.voters]
+
+    def _propose(self, voters: list[Voter]) -> VoterList:
+        known = self._known
+        same = (one for one in known.proposals if one.keys == {voter.identity.node_pub for voter in voters})
+        now_ms = self._runtime.clock.now_ms()
+        return next(same, None) or VoterList.propose(
+            self._root, known.number + 1, known.voters, voters, now_ms
+        )
+
+    async def _check_known(self, name: str) -> None:
+        """Refuse a name that no member has or had, which is probably misspelled."""
+        if all(one.name != name for one in self._known.replicas.values()):
+            members = (await self._voter_client.ask("members", {}, ASK_S))["nodes"]
+            if all(row["name"] != name for row in members):
+                raise ConfigError(f"no voter named {name!r}", fix="`meshfold voter ls` lists them", item=name)
+
+    async def _without(self, name: str) -> VoterList | None:
+        await self._check_known(name)
+        if all(one.name != name for one in self._known.replicas.values()):
+            return None
+        rest = [one for one in self._voters() if one.identity.name != name]
+        if not rest:
+            raise ConfigError(f"{name} is the only voter", fix="add another one first", item=name)
+        proposal = self._propose(rest)
+        await self._responding(list(proposal.identities))
+        return proposal
+
+    async def _with(self, name: str) -> VoterList | None:
+        known = self._known
+        if any(one.name == name for one in known.voters):
+            return None
+        if len(known.voters) >= VOTERS_MAX:
+            raise ConfigError(f"a mesh has at most {VOTERS_MAX} voters", fix="remove one first", item=name)
+        number, member = known.number, await self._member(name)
+        state = (await self._responding([*known.voters, member])).get(member.tag)
+        if state is None:
+            raise ConfigError(f"{name} does not respond", fix="start it: meshfold node run", item=name)
+        if known.number != number:
+            raise NoQuorum("the voters have changed meanwhile", group=GROUP)
+        voters, held = self._voters(), state["certificate"]
+        for one in (*voters, *(voter for proposal in known.proposals for voter in proposal.voters)):
+            if held is not None and one.certificate.identity_pub == held.identity_pub:
+                # It is a learner already, or runs from the folder of a voter.
+                return self._propose([*voters, Voter(member, one.certificate)])
+        return await self._appoint(voters, member)
+
+    async def _appoint(self, voters: list[Voter], member: Identity) -> VoterList:
+        """Send a new issuer to a member. Return the proposal that names both."""
+        files = self._authority.files_for_voter(self._root, self._runtime.clock.now_ms())
+        proposal = self._propose(
+            [*voters, Voter(member, IssuerCertificate.parse(files["issuer/certificate"]))]
+        )
+        args = {
+            "voter_state": self._known.state().encode().hex(),
+            "proposal": proposal.encode().hex(),
+            "files": {path: content.hex() for path, content in files.items()},
+        }
+        await self._requester.ask(member, "voter_appoint", args, ASK_S)
+        return proposal
+
+    async def _member(self, name: str) -> Identity:
+        raw = bytes.fromhex((await self._voter_client.ask("member", {"name": name}, ASK_S))["identity"])
+        if not raw:
+            raise ConfigError(
+                f"no member named {name!r}", fix=f"let it join first: meshfold invite {name}", item=name
+            )
+        member = self._runtime.directory.admit(raw)
+        if member.name != name:
+            raise FrameRejected("member", f"a voter answers with the identity of {member.name} for {name}")
+        return member
+
+    async def _responding(self, voters: list[Identity]) -> dict[bytes, dict[str, Any]]:
+        """The states of the future voters.
+
+        :raises ConfigError: if no majority of them responds
+        """
+        states = await _states(self._runtime, self._requester, voters)
+        if 2 * len(states) <= len(voters):
+            silent = ", ".join(one.name for one in voters if one.tag not in states)
+            raise ConfigError(
+                f"refused: only {len(states)} of the {len(voters)} future voters would respond, which is no majority",
+                fix=f"start {silent}; or if a voter is lost, remove that one first",
+                item="voters",
+            )
+        return states

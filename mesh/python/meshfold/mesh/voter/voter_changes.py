@@ -1,0 +1,239 @@
+"""Changes the voters, by one voter at a time. The root key has signed the proposed list.
+
+1. A new voter becomes a learner. It receives the log, and fetches every key.
+2. If it is ready, and a majority of the new list responds, the leader writes the list to `voters/next`. This is the decision: from
+   here on, whoever leads finishes the change.
+3. A majority of the previous voters signs the list. A voter signs only what its log has in `voters/next`.
+4. Raft changes its members by joint consensus.
+5. The list is written to `voters/list` and published, and the new voters sign the policy.
+6. If a voter or learner left, its grants are copied and every key is replaced. `voters/next` is deleted.
+
+Every step can be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Any, Final
+
+from meshfold.consensus import RaftLog
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
+from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.authorization import require_admin
+from meshfold.mesh.runtime.grace import check_grace
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.voter_list_sync import VoterListSync
+from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.former_issuers import FormerIssuers
+from meshfold.mesh.voter.policy_store import VOTERS_KEY
+from meshfold.mesh.voter.raft_transport import raft_id
+from meshfold.security import Identity
+from meshfold.security.voter_list import VoterList
+
+__all__ = ("NEXT_KEY", "VoterChanges")
+
+NEXT_KEY: Final = "voters/next"
+#: Timeout of a query to another voter, and how long that one waits for entries of the log, in seconds.
+ASK_S: Final = 2.0
+APPLY_S: Final = 1.0
+
+
+def _ids(voters: Iterable[Identity]) -> list[int]:
+    return [raft_id(one.tag) for one in voters]
+
+
+def _not_yet(why: str) -> NoQuorum:
+    return NoQuorum(why, fix="try again shortly", group=GROUP)
+
+
+class VoterChanges:
+    """One voter's part in changing the voters."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        responder: Responder,
+        control: Control,
+        voter_list: VoterListSync,
+        issuers: FormerIssuers,
+    ) -> None:
+        self._runtime = runtime
+        self._known = runtime.known_voters
+        self._requester = requester
+        self._responder = responder
+        self._control = control
+        self._voter_list = voter_list
+        self._issuers = issuers
+        self._changing = asyncio.Lock()
+        responder.answers("voter_change", self.change)
+        responder.answers("voter_ready", self.ready)
+        responder.answers("voter_sign", self.sign)
+        responder.answers("voter_grace", self.grace)
+
+    async def change(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `voter_change`: finish a change that was decided, then take the `proposal` as far as possible, if there is one.
+
+        The answer has the voter list, and in `waiting` why the proposal is not in force yet.
+
+        :raises FrameRejected: if the root key did not sign the proposal
+        :raises ConfigError: if it changes more than one voter
+        """
+        require_admin(self._runtime.book, sender, "change the voters")
+        await self.finish()
+        await self._control.policy_store.lead()
+        waiting = ""
+        if "proposal" in args:
+            async with self._changing:
+                waiting = await self._decide(VoterList.parse(bytes.fromhex(args["proposal"])))
+            await self.finish()
+        return {"waiting": waiting, "voter_state": self._known.state().encode().hex()}
+
+    def _check(self, proposal: VoterList) -> None:
+        proposal.verify(self._runtime.directory.trust)
+        now = {one.node_pub for one in self._known.voters}
+        if set(proposal.previous) != now or len(proposal.keys ^ now) > 1:
+            raise ConfigError("the voters change by one at a time", fix="use `meshfold voter`", item="voters")
+
+    async def _decide(self, proposal: VoterList) -> str:
+        """Steps 1 and 2. Return what the change waits for; empty if it is decided."""
+        known, log = self._known, self._control.log
+        if proposal.number != known.number + 1 or NEXT_KEY in log.state.values:
+            return "the voters have changed meanwhile"
+        self._check(proposal)
+        known.take(VoterState(proposals=(proposal.encode(),)))
+        await self._voter_list.save()
+        await self._voter_list.publish()
+        if not isinstance(log, RaftLog):
+            return f"{self._runtime.name} prepares its log for several voters"
+        added = [one for one in proposal.identities if one.tag not in known.by_tag]
+        await self._set_members(log, known.voters, added)
+        ready = [one for one, _ in await self._ask_each(proposal.identities, "voter_ready")]
+        if any(one not in ready for one in added):
+            return f"{added[0].name} does not have the log and the keys yet"
+        if 2 * len(ready) <= len(proposal.voters):
+            return f"only {len(ready)} of the {len(proposal.voters)} new voters are ready"
+        if self._runtime.identity.node_pub not in proposal.keys:
+            await log.transfer(raft_id(ready[0].tag))
+            return f"{ready[0].name} takes the lead"
+        # Another voter may have led meanwhile.
+        await self._control.policy_store.lead()
+        if proposal.number == known.number + 1:
+            await log.compare_and_set(NEXT_KEY, replace(proposal, signatures=()).encode(), 0)
+        return ""
+
+    async def finish(self) -> None:
+        """Steps 3 to 6, if a change was decided and this voter leads.
+
+        :raises NotLeader, NoQuorum: if it could not be finished now
+        """
+        log, store = self._control.log, self._control.policy_store
+        if not isinstance(log, RaftLog) or NEXT_KEY not in log.state.values or not self._control.leads:
+            return
+        async with self._changing:
+            saved, term = await log.get(NEXT_KEY), log.status().term
+            if saved is None:
+                return
+            decided = VoterList.parse(saved.value)
+            if not decided.has_majority:
+                decided = await self._collect(decided)
+                await log.compare_and_set(NEXT_KEY, decided.encode(), saved.version)
+            self._check_term(term)
+            await self._set_members(log, decided.identities, ())
+            self._check_term(term)
+            await log.put(VOTERS_KEY, decided.encode())
+            await store.lead()
+            former = self._known.former_issuers()
+            for issuer in former:
+                await self._issuers.copy_grants(issuer)
+            await store.publish()
+            if len(decided.voters) <= len(decided.previous):
+                await store.rotate_all()
+            self._check_term(term)
+            await log.delete(NEXT_KEY)
+
+    def _check_term(self, term: int) -> None:
+        """Return if no other voter has led since this term, which might have made further changes."""
+        if self._control.log.status().term != term:
+            raise _not_yet("there was an election")
+
+    @staticmethod
+    async def _set_members(log: RaftLog, voters: Iterable[Identity], learners: Iterable[Identity]) -> None:
+        members = _ids(voters), _ids(learners)
+        try:
+            if not log.has_members(*members):
+                await log.change_members(*members)
+        except ConfigError:
+            raise _not_yet("Raft is still changing its members") from None
+
+    async def _collect(self, decided: VoterList) -> VoterList:
+        for voter, answer in await self._ask_each(self._known.voters, "voter_sign"):
+            with contextlib.suppress(FrameRejected, ValueError):
+                decided = decided.with_signature(voter.node_pub, bytes.fromhex(str(answer.get("signature"))))
+        if not decided.has_majority:
+            raise _not_yet("no majority of the voters signed the new voter list")
+        return decided
+
+    async def _ask_each(
+        self, voters: Iterable[Identity], command: str
+    ) -> list[tuple[Identity, dict[str, Any]]]:
+        """Ask voters at once. Return those that answered, with their answers."""
+        args = {"index": self._control.log.state.applied, "voter_state": self._known.state().encode().hex()}
+        answers: list[tuple[Identity, dict[str, Any]]] = []
+
+        async def ask(voter: Identity) -> None:
+            with contextlib.suppress(MeshfoldError):
+                if self._runtime.is_ours(voter):
+                    answers.append((voter, await self._responder.answer_self(command, args)))
+                else:
+                    answers.append(
+                        (voter, await self._requester.ask(voter, command, args, ASK_S, as_voter=True))
+                    )
+
+        await asyncio.gather(*map(ask, voters))
+        return answers
+
+    async def _follow(self, sender: Identity, args: dict[str, Any]) -> None:
+        """Return when this voter has applied the leader's log, and will still know the learners after a restart."""
+        self._known.take(VoterState.decode(bytes.fromhex(args["voter_state"])))
+        self._runtime.require_voter(sender)
+        state = self._control.log.state
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(state.grown(int(args["index"]) - 1), APPLY_S)
+        if state.applied < int(args["index"]) or state.ended:
+            raise _not_yet(f"{self._runtime.name} has not caught up")
+        await self._voter_list.save()
+
+    async def ready(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `voter_ready` when this voter has the log up to an index, and every key that it lists."""
+        await self._follow(sender, args)
+        if self._control.signing is not None:
+            await self._control.signing.catch_up()
+        return {}
+
+    async def sign(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `voter_sign`: our signature of the list that our own log has as the next one."""
+        await self._follow(sender, args)
+        saved = self._control.log.state.values.get(NEXT_KEY)
+        if saved is None:
+            raise _not_yet("no change of the voters is decided")
+        decided = VoterList.parse(saved.value)
+        self._check(decided)
+        return {"signature": decided.sign(self._runtime.keys).hex()}
+
+    async def grace(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `voter_grace`: set how long routes keep working without a voter.
+
+        :raises ConfigError: if the period is too short or too long
+        """
+        require_admin(self._runtime.book, sender, "set the grace period")
+        store, grace_ms = self._control.policy_store, check_grace(float(args["seconds"]))
+        record = await store.change(lambda old: replace(old, grace_ms=grace_ms))
+        await store.publish()
+        return {"grace_s": grace_ms / 1000, "policy": record.encode().hex()}

@@ -1,0 +1,216 @@
+"""Voters are added, removed, replaced and rebuilt, over a real server."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from meshfold.consensus import Command, RaftLog
+from meshfold.core import Action, Schema, route
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import ConfigError, FrameRejected, NoQuorum
+from meshfold.mesh.enrolment import local_identity
+from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.voter.rebuild import rebuild
+from meshfold.security import AT_ONCE, Authority, Capability
+from meshfold.security.voter_list import VoterList
+from separate_folders import LOCK, Machines, founded
+from voting import NAMES, WAIT_S
+from waiting import until
+
+COUNT = route("edge", "line", "count", schema=Schema.int())
+
+
+async def flows(machines: Machines, reader: str) -> None:
+    """Return when an event of `edge` has reached the reader."""
+    bridge, edge = machines.nodes[reader].read(COUNT), machines.nodes["edge"]
+    await edge.share(COUNT).ready(WAIT_S)
+    await bridge.ready(WAIT_S)
+    before = bridge.counters["delivered"]
+    edge.graph.publish(COUNT, 1)
+    await until(lambda: bridge.counters["delivered"] > before)
+
+
+async def test_one_voter_grows_to_three_and_shrinks_to_another_one(tmp_path: Path) -> None:
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("hub-2", "hub-3", "edge")
+        log = machines.nodes["edge"].control_log
+        index = await log.put("app/edge/x", b"1")
+        async with machines.admin() as admin:
+            for name in ("hub-2", "hub-3", "hub-3"):
+                await admin.add(name)
+        await until(lambda: machines.voters_at("edge") == set(NAMES))
+        stock = machines.control("hub").policy_store.tree.store.stock()
+        assert machines.control("hub-3").policy_store.tree.store.stock() == stock
+        async with machines.admin("hub-3") as admin:
+            for name in ("hub", "hub-2", "hub-2"):
+                await admin.remove(name)
+            with pytest.raises(ConfigError, match="only voter"):
+                await admin.remove("hub-3")
+            assert "root/d/2" in machines.control("hub-3").policy_store.tree.store.stock()
+            await until(lambda: not [*tmp_path.glob("hub-2/authority"), *tmp_path.glob("hub-2/voter/*/keys")])
+            await flows(machines, "hub-2")
+            await admin.add("hub-2")
+        found = await log.get("app/edge/x")
+        assert found is not None and found.version == index
+
+
+async def test_a_change_is_refused_if_the_new_majority_would_not_respond(tmp_path: Path) -> None:
+    async with founded(tmp_path, *NAMES) as machines, machines.admin() as admin:
+        await machines.join("hub-4")
+        await machines.stop("hub-3", "hub-4")
+        for change, name in ((admin.remove, "hub-2"), (admin.add, "hub-4")):
+            with pytest.raises(ConfigError, match="no majority"):
+                await change(name)
+        with pytest.raises(ConfigError, match="no voter named"):
+            await admin.replace("hub-9", "hub-4")
+        await machines.start("hub-4")
+        await admin.replace("hub-3", "hub-4")
+        await until(lambda: machines.voters_at("hub-2") == {"hub", "hub-2", "hub-4"})
+        assert machines.control(await machines.leader()).members.by_name("hub-3") is None
+
+
+async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_back(tmp_path: Path) -> None:
+    async with founded(tmp_path, *NAMES) as machines:
+        runtimes = [node.session.runtime for node in machines.nodes.values()]
+        known, founding = runtimes[0].known_voters, runtimes[0].known_voters.state()
+        assert known.current is not None
+        await machines.stop(*NAMES[1:])
+        proposal = VoterList.propose(machines.root, 1, known.voters, known.current.voters[:2], 0)
+        forged = VoterList.propose(Authority.generate(proposal.cluster), 1, known.voters, proposal.voters, 0)
+
+        def signed(one: VoterList, *by: int) -> VoterState:
+            signatures = tuple((runtimes[at].keys.node_pub, one.sign(runtimes[at].keys)) for at in by)
+            return VoterState(replace(one, signatures=signatures).encode())
+
+        valid = signed(proposal, 0, 1).current
+        for state in (
+            signed(forged, 0, 1, 2),
+            signed(proposal, 0),
+            signed(proposal, 0, 0),
+            signed(replace(proposal, previous=())),
+            VoterState(proposals=(forged.encode(),)),
+            *(VoterState(valid[:at]) for at in range(1, len(valid), 37)),
+            *(
+                VoterState(valid[:at] + bytes([valid[at] ^ 4]) + valid[at + 1 :])
+                for at in range(0, len(valid), 11)
+            ),
+        ):
+            with pytest.raises(FrameRejected):
+                known.take(state)
+        assert known.state() == founding
+        known.take(VoterState(valid))
+        known.take(founding)
+        assert machines.voters_at("hub") == {"hub", "hub-2"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", [1, 2, 3])
+async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes: int
+) -> None:
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("hub-2")
+        submit, written = RaftLog.submit, list[str]()
+
+        async def failing(log: RaftLog, command: Command) -> int | None:
+            if command.key.startswith("voters/"):
+                written.append(command.key)
+                if len(written) > writes:
+                    raise NoQuorum("interrupted", group="control")
+            return await submit(log, command)
+
+        monkeypatch.setattr(RaftLog, "submit", failing)
+        async with machines.admin() as admin:
+            adding = asyncio.create_task(admin.add("hub-2"))
+            await until(lambda: len(written) > writes)
+            await end_jobs((adding,))
+        await machines.stop("hub", "hub-2")
+        monkeypatch.setattr(RaftLog, "submit", submit)
+        await machines.start("hub", "hub-2")
+        await until(lambda: machines.voters_at("hub") == machines.voters_at("hub-2") == {"hub", "hub-2"})
+        await machines.join("edge", at="hub-2")
+        await until(lambda: "voters/next" not in machines.control("hub").log.state.values)
+
+
+async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted_stay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.voter.former_issuers.HANDOVER_S", 0.5)
+    monkeypatch.setattr("meshfold.mesh.voter.voter_services.FOLDER_S", 0.2)
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("hub-2", "edge", "away")
+        await machines.stop("away")
+        stolen, edge = machines.authority("hub"), machines.nodes["edge"].session.runtime
+        now_ms, debug = edge.clock.now_ms(), (Capability(Action.DEBUG_READ, ">"),)
+        given, forged = (
+            stolen.issuer.issue_grant(
+                key, debug, not_before_ms=AT_ONCE, not_after_ms=now_ms + 3_600_000, policy_epoch=0
+            )
+            for key in (edge.keys.node_pub, machines.nodes["hub-2"].session.runtime.keys.node_pub)
+        )
+        async with machines.operator() as operator:
+            await operator.session.voter_client.ask("grant_issue", {"grant": given.raw.hex()}, WAIT_S)
+        async with machines.admin() as admin:
+            await admin.add("hub-2")
+        async with machines.admin("hub-2") as admin:
+            await admin.remove("hub")
+        await machines.stop("hub")
+        await until(lambda: stolen.issuer.certificate.grant_pub in edge.book.policy.revoked)
+
+        def may_debug(tag: bytes) -> bool:
+            return edge.book.decide(tag, Action.DEBUG_READ, COUNT.addr).allowed
+
+        edge.book.add(forged, now_ms)
+        assert not may_debug(forged.tag)
+        for node in machines.nodes.values():
+            with pytest.raises(FrameRejected):
+                node.session.runtime.directory.admit(
+                    local_identity(stolen, tmp_path, "thief", now_ms, ())[1].raw
+                )
+        # It knows only a voter that is gone, and all that it has is from the revoked issuer.
+        (tmp_path / "away" / "login.jwt").write_text("ended")
+        await machines.start("away")
+        await until(lambda: may_debug(given.tag))
+        await flows(machines, "away")
+        async with machines.operator("hub-2") as operator:
+            await operator.session.voter_client.ask("grant_revoke", {"id": given.hash.hex()}, WAIT_S)
+        await until(lambda: not may_debug(given.tag))
+
+
+@pytest.mark.parametrize("voters", [NAMES, pytest.param(NAMES[:1], marks=pytest.mark.slow)])
+async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
+    tmp_path: Path, voters: tuple[str, ...]
+) -> None:
+    async with founded(tmp_path, *voters) as machines:
+        await machines.join("edge")
+        last, edge = voters[-1], machines.nodes["edge"]
+        await edge.control_log.put("app/edge/kept", b"1")
+        await until(lambda: "app/edge/kept" in machines.control(last).log.state.values)
+        with pytest.raises(ConfigError, match="in use"):
+            rebuild(machines.context(last), last, LOCK)
+        await machines.stop(last)
+        shutil.copytree(tmp_path / last, tmp_path / "backup")
+        await machines.start(last)
+        lost = await edge.control_log.put("app/edge/lost", b"2")
+        async with machines.operator() as operator:
+            await operator.session.voter_client.ask("key_rotate", {"route": ">"}, WAIT_S)
+        await until(lambda: edge.session.runtime.policy.record.epochs.raises)
+        await machines.stop(*voters)
+        shutil.rmtree(tmp_path / last)
+        shutil.move(tmp_path / "backup", tmp_path / last)
+
+        found = await asyncio.to_thread(rebuild, machines.context(last), last, LOCK)
+        assert found.retired == voters[:-1] and found.last_index < lost
+        await machines.start(last)
+        await until(lambda: edge.session.runtime.policy_epoch > 1000)
+        assert set(await edge.control_log.snapshot("app/edge/")) == {"app/edge/kept"}
+        assert await edge.control_log.put("app/edge/next", b"3") > lost
+        await machines.join("hub-4", at=last)
+        async with machines.admin(last) as admin:
+            await admin.add("hub-4")
+        await flows(machines, "hub-4")
+        assert not edge.session.runtime.opener.starts.fenced
