@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 
@@ -66,7 +67,7 @@ class Mesh:
 
     async def find(self, token_id: bytes) -> Invite | None:
         """The invite of a token. The files stand in for the control log."""
-        return self.invites.find(token_id)
+        return await asyncio.to_thread(self.invites.find, token_id)
 
     async def record(self, invite: Invite, admission: Admission) -> None:
         """Record a use."""

@@ -223,9 +223,9 @@ async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_p
             )
             for hours in (1, 2, 3)
         )
-        grants = [grant.raw.hex() for grant in (first, renewed)]
-        admitted = {"identity": identity.raw.hex(), "grants": grants}
-        await hub.session.responder.answer_self("member_admit", admitted)
+        admissions = hub.session.voter._admissions
+        assert admissions is not None
+        await admissions._grants.note_renewable((first, renewed))
         # One that an operator issued for a time stands by itself.
         hub.session.runtime.book.add(apart, now_ms)
         done = await command(mesh, "grant", "revoke", first.hash.hex())

@@ -216,9 +216,9 @@ async def test_a_retired_nodes_identity_is_not_renewed(mesh: LocalMesh, tmp_path
         old = age(mesh, folder.path)
         control = hub.session.voter.control
         assert control is not None
-        assert (await control.renewal.renew(old, [], login=False)).identity != b""
+        assert control.renewal.renew(old, [], 0, login=False).identity != b""
         await until(lambda: f"member/{old.tag.hex()}" in control.log.state.values)
         await operator.session.requester.ask(
             hub.session.runtime.identity, "member_retire", {"node": "guest"}, WAIT_S
         )
-        assert await control.renewal.renew(old, [], login=False) == Renewed()
+        assert control.renewal.renew(old, [], 0, login=False) == Renewed()

@@ -70,7 +70,7 @@ def test_beside_a_joined_node_the_issuer_of_its_mesh_is_found_and_never_anothers
         runs["plant"], mesh="joined", state_dir=joined, authority_dir=None, member="edge-1", created_ns=9
     )
     member.save()
-    with pytest.raises(ConfigError, match="run it on that machine"):
+    with pytest.raises(ConfigError, match="run it on a voter's machine"):
         issuing_context(None)
     runs["plant"].save()
     assert issuing_context(None).path == runs["plant"].path

@@ -314,7 +314,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
         assert refused_by(authority_of(mesh), folder.keys.login_pub) > 0
         # When a server is back it is told.
         wide = (folder.path / "login.jwt").read_text()
-        revoker._on_transport_event(TransportEvent("connected"))
+        revoker.on_transport_event(TransportEvent("connected"))
         await until_refused(lambda: client_of(mesh, folder, wide))
 
 

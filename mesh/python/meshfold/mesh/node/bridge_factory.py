@@ -17,6 +17,7 @@ from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.rpc.write_client import check_request_route
 from meshfold.mesh.rpc.write_server import WriteServer
+from meshfold.mesh.runtime.grace import check_grace
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 
@@ -48,6 +49,8 @@ class BridgeFactory:
         self._retained = retained
         self._contacts = contacts
         self._discovery = discovery
+        #: the grace periods of routes that have their own, by address
+        self._grace_ms: dict[str, int] = {}
 
     def share(
         self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None = None
@@ -91,6 +94,10 @@ class BridgeFactory:
         self._bridges.outgoing[route.address] = bridge
         return bridge
 
+    def limit_grace(self, route: Route[Any], seconds: float) -> None:
+        """Send a route for at most this time without hearing a voter. Raises as `check_grace`."""
+        self._grace_ms[route.address] = check_grace(seconds)
+
     def _write_server(self, route: Route[Any], fence: Fence | None) -> WriteServer | None:
         if route.addr.variant != "request":
             if fence is not None:
@@ -112,7 +119,7 @@ class BridgeFactory:
 
     def _may_send(self, route: Route[Any], at_ms: int) -> bool:
         """Whether a frame may be sealed now: the policy is not too old, and the keys of its epoch are here."""
-        if not self._policy_sync.may_send():
+        if not self._policy_sync.may_send(self._grace_ms.get(route.address)):
             return False
         if route.secrecy == "none":
             return True

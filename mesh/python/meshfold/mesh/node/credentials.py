@@ -317,6 +317,7 @@ class Credentials:
                 policy = runtime.book.policy
                 revoked = policy.revoked | frozenset(runtime.grants)
                 runtime.book.set_policy(replace(policy, revoked=revoked))
+                runtime.grants.clear()
                 runtime.keyring.forget_past()
             # For a node without a grant this error is the normal answer.
             self._incomplete = True

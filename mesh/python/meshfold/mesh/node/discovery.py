@@ -8,11 +8,12 @@ from typing import Any, Final, NamedTuple
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.contacts import Contacts
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.heartbeats import Heartbeats
+from meshfold.mesh.node.saved_contacts import ContactRow, SavedContacts
 from meshfold.mesh.records import Heartbeat, decode
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -64,6 +65,7 @@ class Discovery:
         self._contacts = contacts
         self._heartbeats = heartbeats
         self._receiver = receiver
+        self._saved = SavedContacts(runtime)
         self._waiting: list[asyncio.Future[None]] = []
         self._wake = asyncio.Event()
         self._job: asyncio.Task[None] | None = None
@@ -134,18 +136,33 @@ class Discovery:
             # The voters should know what we use and own before they are asked who else does.
             await self._heartbeats.beat()
         args = {"owns": list(self._bridges.outgoing), "uses": self._bridges.reads()}
-        answer = await self._voter_client.ask_once("contacts", args, ASK_S)
-        introduced: dict[bytes, list[RouteUse]] = {}
-        self._contacts.introduced = introduced
-        for row in answer["contacts"]:
-            identity = runtime.directory.admit(bytes.fromhex(row["identity"]))
-            if not runtime.is_ours(identity):
-                runtime.add_grants(identity, [bytes.fromhex(raw) for raw in row["grants"]])
-                introduced[identity.tag] = [RouteUse.parse(text) for text in row["uses"]]
+        try:
+            rows = (await self._ask_any("contacts", args, ASK_S))["contacts"]
+        except TransportTimeout:
+            rows = list(self._saved.rows.values())
+        introduced = self._contacts.introduced = self._introduce(rows)
         if runtime.quiet:
             await asyncio.gather(*(self._follow(tag) for tag in introduced))
         elif introduced:
             await self._heartbeats.beat()
+
+    def _introduce(self, rows: list[ContactRow]) -> dict[bytes, list[RouteUse]]:
+        """Verify and save contacts. Return their uses by tag."""
+        runtime, valid = self._runtime, dict[str, ContactRow]()
+        for row in rows:
+            try:
+                identity = runtime.directory.admit(bytes.fromhex(row["identity"]))
+            except FrameRejected as error:
+                runtime.refusals.reject(error.reason, "a contact")
+                continue
+            if not runtime.is_ours(identity):
+                runtime.add_grants(identity, [bytes.fromhex(raw) for raw in row["grants"]])
+                valid[identity.tag.hex()] = row
+        uses = {
+            bytes.fromhex(tag): [RouteUse.parse(text) for text in row["uses"]] for tag, row in valid.items()
+        }
+        self._saved.add(valid)
+        return uses
 
     async def _follow(self, owner: bytes) -> None:
         """Ask an owner for its heartbeat, because it sends none to a node that sends none."""
@@ -161,12 +178,15 @@ class Discovery:
             heartbeat = decode(bytes.fromhex(answer["heartbeat"]), Heartbeat)
             self._receiver.apply(identity, bytes.fromhex(answer["incarnation"]), heartbeat)
 
-    async def _ask_alive(self, args: dict[str, Any]) -> dict[str, Any]:
+    async def _ask_any(self, command: str, args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
         """The answer of the first voter that has one. Each voter receives all heartbeats."""
         for _ in self._runtime.voters[1:]:
             with contextlib.suppress(TransportTimeout, TransportClosed):
-                return await self._voter_client.ask_once("alive", args, ALIVE_S)
-        return await self._voter_client.ask_once("alive", args, ALIVE_S)
+                return await self._voter_client.ask_once(command, args, timeout_s)
+        return await self._voter_client.ask_once(command, args, timeout_s)
+
+    async def _ask_alive(self, args: dict[str, Any]) -> dict[str, Any]:
+        return await self._ask_any("alive", args, ALIVE_S)
 
     async def find(self, **which: str) -> Identity | None:
         """Return the member with a `name`, or the living one with an `id`; None if there is none.
@@ -178,7 +198,7 @@ class Discovery:
         return self._runtime.directory.admit(bytes.fromhex(members[0])) if members else None
 
     async def everyone(self) -> Everyone:
-        """Return the members as the voters know them. If no voter answers, those whose heartbeats this node receives.
+        """Return the members as the voters know them. If no voter answers, those that this node or its folder knows.
 
         :raises GrantDenied: if this node holds no grant
         """
@@ -189,7 +209,7 @@ class Discovery:
             try:
                 page = await self._ask_alive({"after": after})
             except (TransportTimeout, TransportClosed):
-                return Everyone(directory.present(), [], complete=False)
+                return Everyone([*directory.present(), *self._saved.nearby()], [], complete=False)
             members += [directory.admit(bytes.fromhex(raw)) for raw in page["members"]]
             after = page["next"]
             if not after:

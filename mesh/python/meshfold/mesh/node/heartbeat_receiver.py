@@ -71,6 +71,7 @@ class HeartbeatReceiver:
         self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
         self._echo_ns: int | None = None
         runtime.transport.on_event(self._on_transport_event)
+        runtime.known_voters.on_change(self._follow_role)
 
     async def start(self) -> None:
         """Subscribe to what a node of this role receives, and to nothing else. Idempotent."""
@@ -89,11 +90,11 @@ class HeartbeatReceiver:
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         # A node logs in again when it becomes a voter, or stops being one.
-        if (
-            event.kind == "connected"
-            and self._subscriptions
-            and self._subscriptions.keys() != self._subjects()
-        ):
+        if event.kind == "connected":
+            self._follow_role()
+
+    def _follow_role(self) -> None:
+        if self._subscriptions and self._subscriptions.keys() != self._subjects():
             self._jobs.start(self.start())
 
     def _subjects(self) -> set[str]:

@@ -199,6 +199,7 @@ class Node:
         express: bool = False,
         fence: Fence | None = None,
         flow: FlowPolicy | None = None,
+        grace: float | None = None,
     ) -> Bridge:
         """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
 
@@ -209,12 +210,18 @@ class Node:
             65,536 events wait here. Then the overflow rule applies: `drop_oldest` (the default) drops and counts events,
             `block` makes `publish` wait, `reject` makes it raise. With `isolate` events are sent without waiting for readers.
             With `block`, publish with `apublish` or from another thread, because the node's event loop does the sending.
+        :param grace: seconds for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
+            period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
+        :raises ConfigError: if `grace` is too short or too long
+        :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises KeyMissing: if the route's key has not arrived yet
         :raises WiringError: if the contract is not available, the route takes no requests and has a fence, or a bridge does not
             support the flow
         """
         self._check_contract(contract)
+        if grace is not None:
+            self._running().bridge_factory.limit_grace(r, grace)
         return self._running().bridge_factory.share(r, express, fence, flow)
 
     def read(self, r: Route[Any], *, contract: str | None = None, since: object = None) -> Bridge:

@@ -1,0 +1,65 @@
+"""The contacts that the voters introduced, in the file `contacts`. With it, nodes find each other while no voter answers.
+
+Of two contacts, at least the one that started later was told of the other. Its heartbeat introduces it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Final, TypedDict
+
+import msgspec
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
+
+__all__ = ("ContactRow", "SavedContacts")
+
+FILE: Final = "contacts"
+#: Contacts that are saved. Beyond that, those that were introduced longest ago are dropped.
+CONTACTS_MAX: Final = 256
+
+
+class ContactRow(TypedDict):
+    """A contact as a voter introduces it. Identity and grants are in hex, and are verified at each use."""
+
+    identity: str
+    grants: list[str]
+    uses: list[str]
+
+
+def _read(path: Path) -> dict[str, ContactRow]:
+    """The rows of a file by tag. A missing or damaged file has none: the voters introduce the contacts again."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, ContactRow])
+    except (OSError, msgspec.MsgspecError):
+        return {}
+
+
+class SavedContacts:
+    """The saved contacts of one node."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._files = runtime.store.restart_state
+        self.rows = _read(self._files.folder / FILE)
+
+    def add(self, rows: dict[str, ContactRow]) -> None:
+        """Save rows soon, if they say something new. Contacts that are away stay."""
+        if any(self.rows.get(tag) != row for tag, row in rows.items()):
+            older = [item for item in self.rows.items() if item[0] not in rows]
+            self.rows = dict([*older, *rows.items()][-CONTACTS_MAX:])
+            if self._files.writer is not None:
+                self._files.writer.put(self._files.folder / FILE, msgspec.json.encode(self.rows))
+
+    def nearby(self) -> list[Identity]:
+        """The nodes of this state folder and their contacts, which can be asked while no voter says who is alive."""
+        runtime, found = self._runtime, list[Identity]()
+        for folder in (runtime.context.state_dir, *runtime.context.state_dir.glob("nodes/*")):
+            own = [path.read_bytes().hex() for path in folder.glob("identity")]
+            for text in (*own, *(row["identity"] for row in _read(folder / FILE).values())):
+                with contextlib.suppress(FrameRejected, ValueError):
+                    found.append(runtime.directory.admit(bytes.fromhex(text)))
+        return [one for one in found if not one.name.startswith(OPERATOR) and not runtime.is_retired(one)]

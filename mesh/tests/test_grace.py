@@ -1,0 +1,100 @@
+"""Routes keep working without a voter for the grace period, also after their nodes restart."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import ConfigError, TransportTimeout
+from meshfold.mesh import Node
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node import credentials
+from meshfold.mesh.transport.login import jwt_expiry_s
+from separate_folders import founded
+from waiting import WAIT_S, until
+
+COUNT = route("edge", "line", "count", schema=Schema.int())
+SECRET = route("edge", "line", "secret", schema=Schema.int())
+
+
+async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.node.voter_watch.POLICY_LATE_MS", 0)
+    monkeypatch.setattr(credentials, "RESUME_S", 0.1)
+    async with founded(tmp_path, "hub") as machines:
+
+        async def flows() -> None:
+            await machines.nodes["edge"].share(COUNT).ready(WAIT_S)
+            bridge = machines.nodes["panel"].read(COUNT)
+            await bridge.ready(WAIT_S)
+            machines.nodes["edge"].graph.publish(COUNT, 1)
+            await until(lambda: bridge.counters["delivered"] == 1)
+
+        await machines.join("edge", "panel")
+        await flows()
+        await machines.stop("hub", "edge", "panel")
+        await machines.start("edge", "panel")
+        await flows()
+        await until(
+            lambda: "grace period ends" in "".join(machines.nodes["edge"].session.runtime.problems.lines())
+        )
+        async with Node("panel", machines.context("panel"), quiet=True) as command:
+            answers = (await command.query("status"))["answers"]
+        assert "a revoked reader may still read" in "".join(answers["edge"]["problems"])
+
+
+async def test_restarts_and_a_clock_that_is_set_back_do_not_extend_the_period(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub"), mesh.node("edge"):
+        pass
+    monkeypatch.setattr(credentials, "RESUME_S", 0.05)
+    path = mesh.state_dir / "nodes" / "edge" / "keys"
+
+    def last_heard(minutes_ago: int) -> int:
+        at_ms = int(time.time() - 60 * minutes_ago) * 1000
+        path.write_bytes(at_ms.to_bytes(8, "big") + path.read_bytes()[8:])
+        return at_ms
+
+    at_ms = last_heard(50)
+    async with mesh.node("edge"):
+        pass
+    assert abs(int.from_bytes(path.read_bytes()[:8], "big") - at_ms) < 10_000
+    monkeypatch.setattr(credentials, "KEYS_WAIT_S", 0.3)
+    for minutes_ago in (61, -5):
+        last_heard(minutes_ago)
+        with pytest.raises(TransportTimeout, match="no voter answered"):
+            await mesh.node("edge").__aenter__()
+
+
+async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go_on(mesh: LocalMesh) -> None:
+    hub = await mesh.node("hub").__aenter__()
+    async with mesh.node("edge") as edge, mesh.node("panel") as panel:
+        with pytest.raises(ConfigError, match="15 s to 30 days"):
+            edge.share(SECRET, grace=1)
+        secret, count = panel.read(SECRET), panel.read(COUNT)
+        for bridge in (edge.share(SECRET, grace=300), edge.share(COUNT), secret, count):
+            await bridge.ready(WAIT_S)
+        await hub.__aexit__(None, None, None)
+        await edge.transport.barrier()
+        edge.session.runtime.policy._heard_ms = edge.session.runtime.clock.mono_ms() - 301_000
+        edge.graph.publish(SECRET, 1)
+        edge.graph.publish(COUNT, 1)
+        await until(lambda: count.counters["delivered"] == 1)
+        assert secret.counters["delivered"] == 0
+        async with mesh.node("hub"):
+            await until(lambda: secret.counters["delivered"] == 1)
+
+
+async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> None:
+    async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
+        await machines.join("edge")
+        end_s, edge = time.time() + 30 * 86_400 + 3600, machines.nodes["edge"].session.runtime
+        with pytest.raises(ConfigError):
+            await operator.session.voter_client.ask("voter_grace", {"seconds": 31 * 86_400}, WAIT_S)
+        await operator.session.voter_client.ask("voter_grace", {"seconds": 30 * 86_400}, WAIT_S)
+        await until(lambda: (jwt_expiry_s((tmp_path / "edge" / "login.jwt").read_text()) or 0) > end_s)
+        assert max(grant.not_after_ms for grant in edge.grants.values()) > end_s * 1000

@@ -1,0 +1,255 @@
+"""Run a mesh of real processes under load, cause faults, and check that nothing is lost unnoticed.
+
+    tools/chaos.py --minutes 5           kill, pause and disconnect voters, nodes and the server; fill and lose voters' disks
+    tools/chaos.py growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
+    tools/chaos.py failover --rounds 20  kill the leader, and measure until the mesh works again
+
+It prints a JSON document. The exit code is 1 if a check failed; the folder with the logs is kept then. The seed repeats the
+choices, but not the timing. `chaos_workloads.py` has the load and its checks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import random
+import resource
+import shutil
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any, Final
+
+from chaos_mesh import WAIT_S, ChaosMesh, until
+from chaos_workloads import WORKLOADS
+from meshfold.core.errors import ConfigError
+from meshfold.mesh import Node
+
+#: How long a fault lasts, in seconds.
+FAULT_S: Final = (0.2, 4.0)
+#: Seconds without faults before the checks.
+CALM_S: Final = 6.0
+
+
+class Faults:
+    """Each fault is repaired when its method returns.
+
+    :param killable: nodes of the workloads that may be killed
+    """
+
+    def __init__(self, mesh: ChaosMesh, chance: random.Random, killable: list[str]) -> None:
+        self._mesh = mesh
+        self._chance = chance
+        self._killable = killable
+        self.counts = Counter[str]()
+
+    async def _lasts(self, fault: str, *names: str) -> None:
+        self.counts[fault] += 1
+        sys.stderr.write(f"{time.strftime('%X')} {fault} {' '.join(names)}\n")
+        await asyncio.sleep(self._chance.uniform(*FAULT_S))
+
+    async def kill(self, *names: str) -> None:
+        """Kill nodes, and start them again."""
+        for name in names:
+            self._mesh.kill(name)
+        await self._lasts("kill", *names)
+        await asyncio.gather(*map(self._mesh.start, names))
+
+    async def pause(self, name: str) -> None:
+        """Stop the process of a node or of the server for a while."""
+        pid = self._mesh.server.pid if name == "server" else self._mesh.processes[name].pid
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            await self._lasts("pause", name)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    async def disconnect(self, name: str) -> None:
+        """Cut the connection of a node."""
+        self._mesh.links[name].cut()
+        await self._lasts("disconnect", name)
+        self._mesh.links[name].up = True
+
+    async def kill_server(self) -> None:
+        """Kill the server, and start it again."""
+        os.kill(self._mesh.server.pid, signal.SIGKILL)
+        await self._lasts("kill server")
+        self._mesh.restart_server()
+
+    async def fill_disk(self, name: str) -> None:
+        """Let every write of a voter fail beyond the first 4 KiB of a file."""
+        pid = self._mesh.processes[name].pid
+        before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
+        await self._lasts("full disk", name)
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, before)
+
+    async def lose_disk(self, name: str) -> None:
+        """Delete a voter, and replace it by a new node."""
+        mesh = self._mesh
+        mesh.kill(name)
+        mesh.voters.remove(name)
+        shutil.rmtree(mesh.folder / name)
+        await self._lasts("lost disk", name)
+        new = await mesh.add_spare()
+        async with mesh.admin(mesh.voters[0]) as admin:
+            await _repeat_if_refused(lambda: admin.replace(name, new))
+        mesh.voters.append(new)
+
+    def kinds(self) -> list[Callable[[], Awaitable[object]]]:
+        """One fault of each kind, in random order. Each picks its victims when it begins."""
+        mesh, pick = self._mesh, self._chance.choice
+
+        def node() -> str:
+            return pick(sorted(set(mesh.processes) - set(mesh.voters)) or mesh.voters)
+
+        kinds: list[Callable[[], Awaitable[object]]] = [
+            lambda: self.kill(mesh.leader()),
+            lambda: self.kill(pick(self._killable or mesh.voters)),
+            lambda: self.kill(*mesh.voters, *self._killable[: pick((0, 1, 2))]),
+            lambda: asyncio.gather(self.pause(mesh.leader()), self.disconnect(node())),
+            lambda: asyncio.gather(self.disconnect(pick(mesh.voters)), self.pause(node())),
+            lambda: self.pause("server"),
+            self.kill_server,
+            lambda: self.fill_disk(pick(mesh.voters)),
+            lambda: self.lose_disk(pick(mesh.voters)),
+        ]
+        self._chance.shuffle(kinds)
+        return kinds
+
+
+async def _repeat_if_refused(change: Callable[[], Awaitable[None]]) -> None:
+    """A change is refused while a node that it needs is down. An operator would run the command again."""
+    end = time.monotonic() + WAIT_S
+    while True:
+        try:
+            return await change()
+        except ConfigError as error:
+            if "respond" not in error.what or time.monotonic() > end:
+                raise
+            await asyncio.sleep(0.3)
+
+
+async def _toggle(mesh: ChaosMesh, name: str) -> None:
+    """Add a node to the voters, or remove it."""
+    others = [one for one in mesh.voters if one != name]
+    async with mesh.admin(others[0]) as admin:
+        await _repeat_if_refused(lambda: admin.remove(name) if name in mesh.voters else admin.add(name))
+    mesh.voters = others if name in mesh.voters else [*others, name]
+
+
+async def chaos(faults: Faults, chance: random.Random, seconds: float) -> None:
+    """Cause one fault after the other, and each kind at least once."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        for fault in faults.kinds():
+            await fault()
+            await asyncio.sleep(chance.uniform(0.0, 2.0))
+
+
+async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds: int) -> None:
+    """Grow to five voters and shrink to a random one of them. During one change in four, a voter is killed."""
+    names = ["v1", *[await mesh.add_spare() for _ in range(4)]]
+    for number in range(1, rounds + 1):
+        for name in (*(one for one in names if one not in mesh.voters), *chance.sample(names, 4)):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(_toggle(mesh, name))
+                if chance.random() < 0.25:
+                    await asyncio.sleep(chance.uniform(0.0, 0.5))
+                    await faults.kill(chance.choice((name, mesh.leader(), chance.choice(mesh.voters))))
+        sys.stderr.write(f"{time.strftime('%X')} round {number} ends with {mesh.voters[0]}\n")
+
+
+async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]:
+    """Kill the leader. Return the ms until another leads, and until a write, a key rotation and a join have succeeded.
+
+    A join issues an identity, a grant and a login.
+    """
+    times: dict[str, list[float]] = defaultdict(list)
+
+    async def measure(what: str, began_s: float, work: Awaitable[object]) -> None:
+        await work
+        times[what].append(time.monotonic() - began_s)
+
+    for number in range(rounds):
+        await asyncio.sleep(2.0)
+        await driver.control_log.put("app/driver/x", b"")
+        (term, _, leader), began_s = mesh.terms()[-1], time.monotonic()
+        mesh.kill(leader)
+        await asyncio.gather(
+            measure("write", began_s, driver.control_log.put("app/driver/x", b"")),
+            measure("rotation", began_s, driver.session.voter_client.ask("key_rotate", {"route": ">"}, 5.0)),
+            measure("join", began_s, mesh.enrol(f"n{number}", at=min(set(mesh.voters) - {leader}))),
+        )
+        await until(lambda term=term: mesh.terms()[-1][0] > term, "another voter leads")  # type: ignore[misc]  # the default binds the term
+        times["leader"].append(next(at_s for later, at_s, _ in mesh.terms() if later > term) - began_s)
+        await mesh.start(leader)
+    return {
+        what: {"median_ms": round(1000 * statistics.median(all_s)), "max_ms": round(1000 * max(all_s))}
+        for what, all_s in times.items()
+    }
+
+
+async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
+    """Run a scenario. The document has `failed`, a sentence for each check that did not hold."""
+    chance, scenario = random.Random(options.seed), options.scenario
+    document: dict[str, Any] = {"scenario": scenario, "seed": options.seed, "failed": []}
+    async with contextlib.AsyncExitStack() as stack:
+        mesh = ChaosMesh(folder, stack, proxied=scenario == "faults")
+        await mesh.start("v1")
+        await mesh.enrol("driver", operator=True)
+        driver = await stack.enter_async_context(mesh.node("driver"))
+        while scenario != "growth" and len(mesh.voters) < 3:
+            await _toggle(mesh, await mesh.add_spare())
+        if scenario == "failover":
+            return document | await failover(mesh, driver, options.rounds)
+        workloads = {name: WORKLOADS[name](mesh, driver) for name in options.workload or WORKLOADS}
+        for workload in workloads.values():
+            await workload.start()
+        faults = Faults(mesh, chance, [name for one in workloads.values() for name in one.killable])
+        if scenario == "growth":
+            await growth(mesh, faults, chance, options.rounds)
+        else:
+            await chaos(faults, chance, 60 * options.minutes)
+        await asyncio.sleep(CALM_S)
+        for name, workload in workloads.items():
+            document[name], wrong = await workload.finish(only_voters_failed=scenario == "growth")
+            document["failed"] += wrong
+        document["failed"] += [
+            f"{name} has exited" for name, one in mesh.processes.items() if one.poll() is not None
+        ]
+        return document | {"faults": faults.counts}
+
+
+def main() -> int:
+    """Parse the command line, run the scenario and print the result."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("scenario", nargs="?", choices=("faults", "growth", "failover"), default="faults")
+    parser.add_argument("--minutes", type=float, default=5.0, help="how long to cause faults, at least")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds of growth or failover")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
+    parser.add_argument("--workload", action="append", choices=list(WORKLOADS), help="default: all")
+    options = parser.parse_args()
+    if options.minutes <= 0 or options.rounds < 1:
+        parser.error("--minutes and --rounds must be greater than 0")
+    folder = Path(tempfile.mkdtemp(prefix="chaos-"))
+    sys.stderr.write(f"seed {options.seed}, logs in {folder}\n")
+    document = asyncio.run(run(folder, options))
+    sys.stdout.write(json.dumps(document, indent=2) + "\n")
+    if not document["failed"]:
+        shutil.rmtree(folder)
+    return 1 if document["failed"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
