@@ -149,6 +149,21 @@ pub(crate) fn expect_seq(
         .expect(index, producer, incarnation, last_seq))
 }
 
+/// Stop tracking a producer's incarnation on a route.
+#[pyfunction]
+pub(crate) fn forget_producer(
+    graph: &GraphBase,
+    py: Python<'_>,
+    r: &Bound<'_, RouteBase>,
+    producer: Tag,
+    incarnation: Tag,
+) -> PyResult<()> {
+    let index = graph.index(py, r)?;
+    let engine = &mut graph.state().engine;
+    engine.forget_producer(index, producer, incarnation);
+    Ok(())
+}
+
 /// Return the remote producers of a route.
 #[pyfunction]
 pub(crate) fn producers(

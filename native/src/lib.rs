@@ -79,7 +79,7 @@ mod _native {
     use crate::graph::GraphBase;
     #[pymodule_export]
     use crate::incoming::{
-        Incoming, expect_seq, producers, push_batch, push_waiting, unpack_batch,
+        Incoming, expect_seq, forget_producer, producers, push_batch, push_waiting, unpack_batch,
     };
     #[pymodule_export]
     use crate::job_table::JobTable;
@@ -101,7 +101,7 @@ mod _native {
     };
     #[pymodule_export]
     use crate::retained::{
-        keys_evicted, newest, pack_newest, retain, retention_of, unpack_retained,
+        keys_evicted, newest, newest_in_batch, pack_newest, retain, retention_of, unpack_retained,
     };
     #[pymodule_export]
     use crate::route::RouteBase;

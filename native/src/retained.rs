@@ -1,5 +1,6 @@
 //! The newest event of every key of a route, for local readers and for transfer between nodes.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
 use meshfold_core::batch;
@@ -86,6 +87,31 @@ pub(crate) fn pack_newest<'py>(
         ));
     }
     Ok((found, false))
+}
+
+/// Return the last event of each key in a batch, each with its key and as a batch of its own, in the order of numbers.
+/// None if the sections are not a batch.
+#[pyfunction]
+pub(crate) fn newest_in_batch<'py>(
+    py: Python<'py>,
+    meta: &[u8],
+    payload: Option<&[u8]>,
+    route: Tag,
+    producer: Tag,
+    incarnation: Tag,
+) -> Option<Vec<(Option<String>, Packed<'py>)>> {
+    let events = batch::decode(meta, payload, route, producer, incarnation).ok()?;
+    let (mut keys, mut found) = (HashSet::new(), Vec::new());
+    for event in events.into_iter().rev() {
+        if keys.insert(event.key.clone()) {
+            let (key, seq) = (event.key.as_deref().map(str::to_owned), event.seq);
+            let (meta, payload) = batch::encode(&[Arc::new(event)]);
+            let (meta, payload) = (PyBytes::new(py, &meta), PyBytes::new(py, &payload));
+            found.push((key, (seq, meta, payload)));
+        }
+    }
+    found.reverse();
+    Some(found)
 }
 
 /// Decode the retained events of a remote producer. `push_waiting` accepts them.

@@ -287,6 +287,12 @@ impl Engine {
         }
     }
 
+    /// Stop tracking a producer's incarnation. Its next batch counts as its first.
+    pub fn forget_producer(&mut self, route: usize, producer: Tag, incarnation: Tag) {
+        let tracks = &mut self.routes[route].tracks;
+        tracks.retain(|t| (t.producer, t.incarnation) != (producer, incarnation));
+    }
+
     /// Return the remote producers of a route: (producer, incarnation, counters, last number, first number counted).
     pub fn tracks(&self, route: usize) -> Vec<(Tag, Tag, Counters, u64, u64)> {
         self.routes[route]

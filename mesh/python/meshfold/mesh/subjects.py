@@ -5,6 +5,7 @@
 | `d` | frames of a route | `h` | heartbeats |
 | `m` | metadata of a route | `q` | queries |
 | `c` | credit for a route | `k` | key packets |
+| `s` | stored entries of a route | `sc` | their checkpoints |
 | `w` | write requests for a route | `p` | policy |
 | `r` | Raft messages of the voters | `e` | join requests |
 | `v` | the voter list | | |
@@ -55,6 +56,10 @@ class Subjects:
     def route_any_site(self, frame_class: str, address: Address) -> str:
         """The messages of a route from all sites."""
         return f"{self.root}.{frame_class}.*.{address.text}"
+
+    def checkpoints(self, writer: bytes, address: Address) -> str:
+        """The checkpoints of the entries that one node has stored of a route."""
+        return f"{self.root}.sc.{writer.hex()}.{address.text}"
 
     def pattern(self, frame_class: str, pattern: str, *, own_site: bool) -> str:
         """The subjects of a grant pattern (an exact address or a prefix ending in `>`)."""
@@ -123,6 +128,11 @@ class Subjects:
     def inbox(self, tag: bytes) -> str:
         """The inbox prefix of a node. It is not `_INBOX`, which other logins may be allowed to read."""
         return f"_MF.{tag.hex()}"
+
+    @property
+    def inboxes(self) -> str:
+        """The inboxes of all nodes and join tokens."""
+        return "_MF.>"
 
     def enrol(self, token_id: bytes) -> str:
         """The join requests of a token."""

@@ -33,6 +33,7 @@ from meshfold.security.policy_keeper import PolicyKeeper
 from meshfold.security.replay import ReplayGuard
 from meshfold.security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
 from meshfold.security.starts import StartBook
+from meshfold.security.stored import stored_address
 
 __all__ = ("Opened", "OpenedControl", "Opener")
 
@@ -221,6 +222,33 @@ class Opener(Guarded):
         except KeyMissing as error:
             self._rejected["epoch"] += 1
             raise FrameRejected("epoch", error.what) from None
+
+    def open_stored(
+        self, address: Address, frame: bytes, sender: Identity, secrecy: str, *, payloads: bool
+    ) -> Opened:
+        """Open a frame of a durable route, of any age. Chunks are returned one by one.
+
+        The caller must check that `sender` was entitled to store it, and detect duplicates.
+
+        :param secrecy: as this node declares the route; only `none` accepts plaintext
+        :param payloads: False opens the metadata only
+        :raises FrameRejected: with the reason of the first check that failed
+        :raises KeyMissing: if the frame is authentic, and this node has no key for it
+        """
+        header, bound = Header.parse(frame), stored_address(address)
+        if header.kind not in (FrameKind.EVENT, FrameKind.CHUNK):
+            raise FrameRejected("kind", header.kind.name)
+        self._check_flags(header, secrecy == "none", False)
+        if (header.address_tag, header.sender_tag) != (bound.tag, sender.tag):
+            raise FrameRejected("route", "not a stored frame of this route and sender")
+        if not 0 < header.first_seq < header.first_seq + header.n_events < 2**63:
+            raise FrameRejected("limit", "the frame has no events, or impossible sequence numbers")
+        meta, rest, signature = self._split(header, "d", frame)
+        self._check_signature(bound, sender, "d", frame, meta, rest, signature)
+        form, key_of = "d" if payloads else "m", self._keyring.recorded_key
+        return Opened(
+            header, sender, *self._sections(form, bound, header, frame, sender, (meta, rest), key_of)
+        )
 
     def _recorded(
         self, form: Literal["d", "m"], address: Address, frame: bytes, plain_ok: bool, unsigned_ok: bool

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
     from meshfold.core.stores.keyspace import Keyspace
 
-__all__ = ("restore_checkpoint", "save_checkpoint")
+__all__ = ("dump_operators", "load_operators", "restore_checkpoint", "save_checkpoint")
 
 _VERSION: Final = 1
 
@@ -29,6 +29,17 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
         observer; nothing was written
     :raises StoreUnavailable: if it cannot be written; the previous checkpoint still exists
     """
+    rows = _states(graph)
+    store.put(("checkpoint", graph.name), msgspec.msgpack.encode((_VERSION, rows)))
+    return len(rows)
+
+
+def dump_operators(graph: Kernel) -> bytes:
+    """Return the state of all operators, as of one moment. Raises `WiringError` as `save_checkpoint`."""
+    return msgspec.msgpack.encode((_VERSION, _states(graph)))
+
+
+def _states(graph: Kernel) -> list[tuple[str, list[bytes]]]:
     rows = checkpoint_rows(graph, lambda number: [fold.save() for fold in folds_of(graph, number)])
     rows = [(name, states) for name, states in rows if any(states)]
     names = [name for name, _ in rows]
@@ -37,8 +48,7 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
         raise WiringError(
             f"two operators are named {double}", fix="give each operator its own name", item=double
         )
-    store.put(("checkpoint", graph.name), msgspec.msgpack.encode((_VERSION, rows)))
-    return len(rows)
+    return rows
 
 
 def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
@@ -50,16 +60,17 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
     :raises StoreDamaged: if the stored data is not a checkpoint
     """
     data = store.get(("checkpoint", graph.name))
-    if data is None:
-        return []
+    return [] if data is None else load_operators(graph, data, str(store.path))
+
+
+def load_operators(graph: Kernel, data: bytes, path: str = "") -> list[str]:
+    """Restore what `dump_operators` returned, read from `path`. Returns and raises as `restore_checkpoint`."""
     try:
         version, rows = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[str, list[bytes]]]])
     except msgspec.MsgspecError:
         version, rows = 0, []
     if version != _VERSION:
-        raise StoreDamaged(
-            "the stored data is not a checkpoint", fix="start without it", path=str(store.path), offset=0
-        )
+        raise StoreDamaged("the stored data is not a checkpoint", fix="start without it", path=path, offset=0)
     installed = {info.name: info.id for info in operators(graph)}
     for name, states in rows:
         if name in installed:

@@ -6,17 +6,18 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, get_args
 
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import TransportTimeout
+from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh.forks import check_process
 from meshfold.mesh.reply import Reply
 
-__all__ = ("Bridge",)
+__all__ = ("Bridge", "Level")
 
 T = TypeVar("T")
+Level = Literal["queued", "durable", "stored", "replicated"]
 State = Literal["starting", "ready", "failed", "closed"]
 
 
@@ -24,7 +25,7 @@ class Bridge(ABC):
     """A route between this graph and the mesh. Made by `Node.share` and `Node.read`.
 
     Contract `at_most_once`: an event arrives once or never, and events of one incarnation of a producer arrive in order. The
-    reader counts every lost event as `dropped(link_loss)`.
+    reader counts every lost event as `dropped(link_loss)`. The other contracts store events: see `Node.share`.
     """
 
     def __init__(self, route: Route[Any], loop: asyncio.AbstractEventLoop) -> None:
@@ -55,6 +56,35 @@ class Bridge(ABC):
         """
         return self._reply(self._wait_ready(timeout))
 
+    def reached(self, level: Level, timeout: float | None = 30.0) -> Reply[None]:
+        """Wait until all events that were published on this durable route before the call have come so far.
+
+        An error does not withdraw events: those that were not dropped are stored as soon as that is possible.
+
+        :param level: `queued` on this node's disk, `durable` at the broker too, `stored` in the saved position of a named reader,
+            `replicated` at another site
+        :param timeout: seconds; None waits without limit
+        :raises TransportTimeout: if they have not in time; the message says what they wait for
+        :raises StoreUnavailable: if this node's disk or the broker's store is full
+        :raises QueueFull: once, if events were dropped before the outbox
+        :raises GrantDenied: if this node does not own the route any more
+        :raises Fenced: if the route has a writer with a newer token
+        :raises ConfigError: if the server has no JetStream
+        :raises WiringError: if the level is unknown, or this is not the open bridge of a route that is shared durably
+        """
+        if level not in get_args(Level):
+            raise WiringError(
+                f"{level!r} is not a level", fix=f"use {', '.join(get_args(Level))}", item="level"
+            )
+        return self._reply(self._reached(level, timeout))
+
+    def _reached(self, level: Level, timeout_s: float | None) -> Coroutine[Any, Any, None]:
+        raise WiringError(
+            f"this bridge does not store {self.route.text}",
+            fix='share it with contract="at_least_once"',
+            item=self.route.text,
+        )
+
     def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
         check_process(self._pid, work)
         return Reply(work, self._loop)
@@ -77,6 +107,11 @@ class Bridge(ABC):
         if self._state == "starting":
             self._state = "ready"
             self._ready.set()
+
+    def _recover(self) -> None:
+        """Become ready, also after a failure whose cause has ended."""
+        self._failure, self._state = None, "ready"
+        self._ready.set()
 
     def _fail(self, error: BaseException) -> None:
         self._failure = error

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from meshfold.core import Address, Route
+from meshfold.core import Address, Event, Route
 from meshfold.core.errors import KeyMissing, MeshfoldError
 from meshfold.mesh.bridge.incoming import IncomingBridge
 from meshfold.mesh.bridge.outgoing import OutgoingBridge
+from meshfold.mesh.bridge.rate import RateMeter
 from meshfold.mesh.bridge.sent_frames import SentFrames
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.mesh.runtime.problems import Problems
@@ -19,6 +20,21 @@ __all__ = ("Bridges",)
 WRITTEN_MAX: Final = 1024
 
 
+class _Reader(Protocol):
+    """A bridge that reads a route, live or from the store. See `IncomingBridge`."""
+
+    route: Route[Any]
+
+    @property
+    def state(self) -> str: ...
+    @property
+    def counters(self) -> dict[str, Any]: ...
+    @property
+    def rate(self) -> RateMeter: ...
+    def flow(self, reader: str) -> list[dict[str, Any]]: ...
+    def latest(self) -> Event[Any] | None: ...
+
+
 class Bridges:
     """All bridges of one node, by address."""
 
@@ -27,6 +43,8 @@ class Bridges:
         self.incoming: dict[str, IncomingBridge] = {}
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
+        #: read from the store, so they need no heartbeats of the producers
+        self.stored: dict[str, _Reader] = {}
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}
         #: routes that this node asked other nodes to write, the last one at the end
@@ -38,6 +56,10 @@ class Bridges:
         """The route with an address, if this node shares it."""
         bridge = self.outgoing.get(address)
         return None if bridge is None or bridge.state == "closed" else bridge.route
+
+    def readers(self) -> list[_Reader]:
+        """The newest bridge that reads each route."""
+        return list({**self.incoming, **self.stored}.values())
 
     def add_written(self, address: Address) -> bool:
         """Note that this node writes to a route of another node. Return whether that is new."""

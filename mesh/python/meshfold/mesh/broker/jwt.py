@@ -29,6 +29,7 @@ __all__ = (
 
 #: Seconds after a request in which the server lets its reply through. A later reply is lost.
 RESPONSE_S: Final = 70
+SYSTEM: Final = "system"
 _PREFIXES: Final = {"operator": 14 << 3, "account": 0, "user": 20 << 3}
 
 
@@ -98,7 +99,7 @@ class BrokerAccounts:
             mint_operator(operator_key, signers, system_pub),
             mint_account(operator_key, _public(account_key), signing),
             _public(account_key),
-            mint_account(operator_key, system_pub, name="system") if system_key else "",
+            mint_account(operator_key, system_pub, name=SYSTEM) if system_key else "",
             system_pub,
         )
 
@@ -157,6 +158,9 @@ def mint_account(
         "leaf": -1,
         "disallow_bearer": True,
     }
+    if name != SYSTEM:
+        # These limits enable JetStream, which the server refuses for its system account.
+        limits |= {"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}
     nats: dict[str, Any] = {
         "type": "account",
         "version": 2,

@@ -21,7 +21,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.broker import guard
 from meshfold.mesh.broker.jwt import BrokerAccounts
 
-__all__ = ("EmbeddedServer", "find_server", "guarded", "server_version")
+__all__ = ("EmbeddedServer", "find_server", "guarded", "jetstream_config", "server_version")
 
 START_S = 10.0
 STOP_S = 5.0
@@ -76,13 +76,18 @@ def _quoted(path: Path) -> str:
     return json.dumps(str(path), ensure_ascii=False)
 
 
+def jetstream_config(folder: Path) -> str:
+    """The line of a server's configuration that stores durable routes in `folder`/jetstream."""
+    return f'jetstream {{ store_dir: {_quoted(folder.absolute())}, sync_interval: "1s" }}\n'
+
+
 def _config(folder: Path, accounts: BrokerAccounts, port: int) -> str:
     return (
         f"listen: 127.0.0.1:{port}\n"
         f"ports_file_dir: {_quoted(folder)}\n"
         f"max_control_line: {CONTROL_LINE_BYTES}\n"
         f"max_payload: {PAYLOAD_BYTES}\n"
-        f"log_file: {_quoted(folder / 'log')}\n" + accounts.config()
+        f"log_file: {_quoted(folder / 'log')}\n" + jetstream_config(folder) + accounts.config()
     )
 
 

@@ -6,7 +6,6 @@ import contextlib
 import json
 import logging
 import os
-import re
 import sys
 import time
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from typing import Any, Final
 
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, MeshfoldError
 from meshfold.core.model.registry import ExitCode
+from meshfold.mesh.durations import parse_duration
 
 __all__ = (
     "configure_logs",
@@ -37,26 +37,8 @@ _CONTROLS: Final = (
     *range(0x2066, 0x206A),
 )
 _ESCAPED: Final = {number: ascii(chr(number))[1:-1] for number in _CONTROLS}
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-DURATION_S_MAX = 366 * 86_400.0
 LEVELS = ("debug", "info", "warning", "error")
 FORMATS = ("text", "json")
-
-
-def parse_duration(text: str, option: str) -> float:
-    """Parse a duration such as `500ms`, `15s`, `2m`, `1h` or `1d`. Return seconds.
-
-    :raises ConfigError: if it is invalid or zero
-    """
-    match = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)", text)
-    seconds = float(match[1]) * _UNITS[match[2]] if match else 0.0
-    if not 0 < seconds <= DURATION_S_MAX:
-        raise ConfigError(
-            f"{option} {text!r} is not a duration",
-            fix="write a number with ms, s, m, h or d, such as 15s",
-            item=option,
-        )
-    return seconds
 
 
 def standard_streams() -> None:

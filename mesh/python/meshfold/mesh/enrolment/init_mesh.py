@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import msgspec
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
+from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES, jetstream_config
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment.authority_folder import AuthorityFolder, RootLock
 from meshfold.mesh.enrolment.grant_files import read_identity, save_grants
@@ -113,6 +113,8 @@ def init_mesh(
         f"max_control_line: {CONTROL_LINE_BYTES}\n"
         f"max_payload: {PAYLOAD_BYTES}\n" + opened.accounts.config()
     )
+    if server_config is None:
+        conf += jetstream_config(folder / "server")
     _write_conf(server_config, conf) if server_config else write_private(folder / SERVER_CONF, conf.encode())
     folders = (folder / VOTERS / escape_token(name) for name in voters[1:])
     return NewMesh(

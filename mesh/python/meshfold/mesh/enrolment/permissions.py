@@ -17,7 +17,7 @@ __all__ = ("permissions",)
 
 #: action -> (classes published under our own site, classes subscribed from any site)
 _TABLE: dict[Action, tuple[tuple[str, ...], tuple[str, ...]]] = {
-    Action.OWN: (("m", "d", "x"), ("w", "c")),
+    Action.OWN: (("m", "d", "x", "s"), ("w", "c")),
     Action.META_READ: (("c",), ("m",)),
     Action.PAYLOAD_OPEN: (("c",), ("d",)),
     Action.WRITE_REQUEST: (("w",), ()),
@@ -69,4 +69,10 @@ def permissions(
         publish |= {subjects.node("q", tag) for tag in tags}
     # A voter answers the other voters before it has a grant: without its signature nobody gets one.
     answers = bool(capabilities) or identity.tag in tags
-    return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)), allow_responses=answers)
+    if answers:
+        # Not the server's `allow_responses`: a node could send itself a request with any reply subject, and then publish there.
+        # It could delete the stream that way.
+        publish |= {subjects.inboxes, "$JS.FC.>"}
+    if identity.tag in tags:
+        publish |= {"$JS.API.>", subjects.every("sc")}
+    return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)))

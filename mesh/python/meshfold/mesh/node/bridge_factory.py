@@ -83,7 +83,7 @@ class BridgeFactory:
         bridge = OutgoingBridge(
             runtime,
             route,
-            may_send=self._may_send,
+            may_send=self.may_send,
             wants_metadata=self._contacts.wants_metadata,
             prepare=self._prepare,
             sent=self._bridges.sent,
@@ -117,7 +117,7 @@ class BridgeFactory:
     def _misses_own_keys(self, route: Route[Any]) -> bool:
         return route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens)
 
-    def _may_send(self, route: Route[Any], at_ms: int) -> bool:
+    def may_send(self, route: Route[Any], at_ms: int) -> bool:
         """Whether a frame may be sealed now: the policy is not too old, and the keys of its epoch are here."""
         if not self._policy_sync.may_send(self._grace_ms.get(route.address)):
             return False
@@ -140,6 +140,11 @@ class BridgeFactory:
         known = self._bridges.incoming.get(route.address)
         if known is not None and known.state not in ("closed", "failed"):
             return known
+        if (stored := self._bridges.stored.get(route.address)) is not None and stored.state != "closed":
+            raise WiringError(
+                f"{route.text} is read from the store already", fix="use that bridge", item=route.text
+            )
+        self._bridges.stored.pop(route.address, None)
         runtime.require(Action.META_READ, route)
         self._policy_sync.require_fresh()
         may_open = runtime.book.decide(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed

@@ -161,7 +161,7 @@ class NodeHandlers:
             direction = "local"
             if route.address in self._bridges.outgoing:
                 direction = "share"
-            elif route.address in self._bridges.incoming:
+            elif route.address in self._bridges.incoming or route.address in self._bridges.stored:
                 direction = "read"
             rows.append(
                 {
@@ -184,7 +184,7 @@ class NodeHandlers:
         self._require_any_grant(sender)
         self._receiver.note_silent()
         rows: list[dict[str, Any]] = []
-        for bridge in self._bridges.incoming.values():
+        for bridge in self._bridges.readers():
             if not self._may(sender, Action.META_READ, bridge.route.addr):
                 continue
             found = [{**row, **self._producer(row)} for row in bridge.flow(self._runtime.name)]

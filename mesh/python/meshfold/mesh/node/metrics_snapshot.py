@@ -85,7 +85,7 @@ class MetricsSnapshot:
                     "latency": None,
                 }
             )
-        for into in self._bridges.incoming.values():
+        for into in self._bridges.readers():
             counters = into.counters
             rows.append(
                 {

@@ -7,9 +7,11 @@ import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterable
+from datetime import datetime
+from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from meshfold._native import end_in_child
 from meshfold.consensus import Fence, Token
@@ -21,6 +23,7 @@ from meshfold.core.model.registry import CONTRACTS
 from meshfold.mesh.bridge import Bridge
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.context import Context
+from meshfold.mesh.durable.options import ReadOptions, ShareOptions
 from meshfold.mesh.enrolment import Enrolment, MemberFolder, enrol_locally
 from meshfold.mesh.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.forks import check_process, register_after_fork
@@ -200,40 +203,77 @@ class Node:
         fence: Fence | None = None,
         flow: FlowPolicy | None = None,
         grace: float | None = None,
+        keep: str | None = None,
+        keep_bytes: int | None = None,
+        keep_events: int | None = None,
+        outbox_bytes: int | None = None,
+        token: Token | None = None,
     ) -> Bridge:
         """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
 
-        :param contract: the delivery guarantee; only `at_most_once` is available
+        :param contract: `at_most_once` stores nothing. The others store events on this node's disk and at the broker, in order
+            (see `Bridge.reached`): `at_least_once` all; `effectively_once` all, in one write with the positions of this node's
+            `effectively_once` readers and the state of its operators; `latest` the newest of each key
         :param express: never wait for more events. Otherwise events that follow a frame within 1 ms are sent together
         :param fence: for a request route: accept only writers with the token of the current leader
         :param flow: what happens when readers on other nodes that use `block` are slow. With `propagate` (the default) up to
             65,536 events wait here. Then the overflow rule applies: `drop_oldest` (the default) drops and counts events,
             `block` makes `publish` wait, `reject` makes it raise. With `isolate` events are sent without waiting for readers.
             With `block`, publish with `apublish` or from another thread, because the node's event loop does the sending.
+            On a durable route up to 262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
+        :param keep: how long the broker keeps events, such as `12h` or `forever`; the default is `7d`
+        :param keep_bytes: the space that is reserved for the route, 256 MiB by default; beyond it the oldest events are removed
+        :param keep_events: how many events the broker keeps
+        :param outbox_bytes: the space on this node's disk, 256 MiB by default
+        :param token: for `latest`: the token of this node's leadership; values with a lower one are then ignored
         :param grace: seconds for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
             period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
         :raises ConfigError: if `grace` is too short or too long
         :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises KeyMissing: if the route's key has not arrived yet
-        :raises WiringError: if the contract is not available, the route takes no requests and has a fence, or a bridge does not
+        :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, or a bridge does not
             support the flow
         """
         self._check_contract(contract)
         if grace is not None:
             self._running().bridge_factory.limit_grace(r, grace)
-        return self._running().bridge_factory.share(r, express, fence, flow)
+        session, storing = self._running(), (keep, keep_bytes, keep_events, outbox_bytes, token)
+        live = partial(session.bridge_factory.share, r, express, fence)
+        if contract != "at_most_once":
+            return session.durable.share(r, ShareOptions.of(contract, *storing), flow, live)
+        if any(option is not None for option in storing):
+            raise WiringError("at_most_once stores nothing", fix='pass contract="at_least_once"', item=r.text)
+        return live(flow)
 
-    def read(self, r: Route[Any], *, contract: str | None = None, since: object = None) -> Bridge:
+    def read(
+        self,
+        r: Route[Any],
+        *,
+        contract: str | None = None,
+        name: str | None = None,
+        since: Literal["first", "last"] | int | datetime | None = None,
+    ) -> Bridge:
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
+        Without options it reads live, at most once. With them it reads a durable route from the store, as fast as this graph gives
+        credit, so attach observers first. `ready` raises `GrantDenied` if events from before a key rotation need REPLAY_READ.
+
+        :param contract: `at_least_once`, the default with `name` or `since`: after a crash, events that may be repeated are tainted
+            DELIVERY_DUPLICATED. `effectively_once` saves the position with the operators' state and their output, and restores
+            that state. `latest` begins with the newest value of each key
+        :param name: saves the position in this node's folder; a reader with that name resumes there
+        :param since: where a reader without a saved position begins: at the `first` (default) or `last` stored event, at the first
+            one with at least this sequence number, or at what the broker stored from this time on
         :raises GrantDenied: if this node holds no grant with META_READ on the route
-        :raises WiringError: if the contract is not available, or `since` is given, which needs a durable route
+        :raises WiringError: if an option does not fit the contract, or this node reads the route with other options
         """
-        self._check_contract(contract or "at_most_once")
-        if since is not None:
-            raise WiringError("since= needs a durable route; this one is at_most_once", item=r.text)
-        return self._running().bridge_factory.read(r)
+        contract = contract or ("at_most_once" if (name, since) == (None, None) else "at_least_once")
+        self._check_contract(contract)
+        session, options = self._running(), ReadOptions(contract, name, since)
+        return (
+            session.bridge_factory.read(r) if contract == "at_most_once" else session.durable.read(r, options)
+        )
 
     def request(
         self,
@@ -306,9 +346,8 @@ class Node:
 
     @staticmethod
     def _check_contract(contract: str) -> None:
-        if contract != "at_most_once":
-            what = "is not available yet" if contract in CONTRACTS else f"is none of {', '.join(CONTRACTS)}"
-            raise WiringError(f"contract {contract!r} {what}", fix="use at_most_once", item=contract)
+        if contract not in CONTRACTS:
+            raise WiringError(f"contract {contract!r} is none of {', '.join(CONTRACTS)}", item=contract)
 
     @property
     def control_log(self) -> NodeLog:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError, MeshfoldError
@@ -45,6 +47,9 @@ from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.mesh.voter.voter_services import VoterServices
+
+if TYPE_CHECKING:
+    from meshfold.mesh.durable.routes import DurableRoutes
 
 __all__ = ("Session",)
 
@@ -110,6 +115,17 @@ class Session:
         PayloadServer(runtime, responder, policy_sync, bridges.shared)
         self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 
+    @cached_property
+    def durable(self) -> DurableRoutes:
+        """The durable routes. A node that uses none does not load them."""
+        from meshfold.mesh.durable.log import DurableLog
+        from meshfold.mesh.durable.routes import DurableRoutes
+
+        log = DurableLog(
+            self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send
+        )
+        return DurableRoutes(self.runtime, self.responder, self.bridges, log)
+
     async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
         """Connect and take part.
 
@@ -171,6 +187,8 @@ class Session:
         """Flush, say goodbye and stop. Idempotent."""
         runtime = self.runtime
         self._payloads.close()
+        if "durable" in vars(self):
+            await self.durable.close()
         await self._retained.close()
         await self.write_client.close()
         await self._resumption.close()

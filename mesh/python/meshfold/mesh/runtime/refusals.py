@@ -22,7 +22,19 @@ __all__ = ("Refusals",)
 #: Denied actions of this node that `refusals` lists.
 RECENT_MAX: Final = 256
 #: Queries that arrive many times a second. The audit log has them only if they were refused.
-FREQUENT_QUERIES: Final = frozenset(("clock", "election_keep", "challenge", "log_watch", "payload"))
+FREQUENT_QUERIES: Final = frozenset(
+    (
+        "clock",
+        "election_keep",
+        "challenge",
+        "log_watch",
+        "durable_prove",
+        "durable_generation",
+        "durable_acknowledge",
+        "durable_trim",
+        "payload",
+    )
+)
 
 
 class Refusals:

@@ -107,6 +107,9 @@ class MessageReader(asyncio.BufferedProtocol):
             message = Message(words[1].decode(), body, reply, headers)
         except (ValueError, IndexError) as error:
             self._malformed(f"malformed message dropped: {type(error).__name__}")
+            if len(words) > 3 and words[3].startswith(b"$JS.ACK."):
+                # It is stored, so a reader that misses its number would ask for it without end.
+                self._deliver(words[2], Message("", b"", words[3].decode("latin-1")))
         else:
             self._deliver(sid, message)
 

@@ -27,6 +27,7 @@ from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
+from meshfold.mesh.voter.store import StoreHandlers
 from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
 
@@ -71,6 +72,7 @@ class VoterServices:
         self.control: Control | None = None
         self.login_revoker: LoginRevoker | None = None
         self._contacts: ContactHandlers | None = None
+        self._store: StoreHandlers | None = None
         self._keys: KeyHandlers | None = None
         self._admissions: Admissions | None = None
         self._jobs: list[asyncio.Task[None]] = []
@@ -83,6 +85,7 @@ class VoterServices:
         runtime, requester, responder = self._runtime, self._requester, self._responder
         control = await Control.open(runtime, requester, responder, self._policy_sync)
         self.control = control
+        self._store = StoreHandlers(runtime, responder, control.log)
         leader = LeaderHandlers(responder, control.policy_store)
         self._contacts = ContactHandlers(
             runtime, responder, self._bridges, control.members, self._clock_check
@@ -151,6 +154,8 @@ class VoterServices:
         # An earlier run may have ended before it had erased all shredded keys.
         self._on_policy(self._runtime.policy.record)
         self._keys.start()
+        if self._store is not None:
+            self._store.start()
         self.login_revoker = LoginRevoker(self._runtime, self.control, self._clock_check)
         self._repeat("issuer", FOLDER_S, partial(self._follow_folder, self.control, self._admissions))
         await self._admissions.server.start()
@@ -206,6 +211,8 @@ class VoterServices:
             await self.login_revoker.close()
         if self._keys is not None:
             await self._keys.close()
+        if self._store is not None:
+            await self._store.close()
         if self.control is not None:
             await self.control.leave()
 

@@ -1,0 +1,200 @@
+"""`EntryReader`: the messages of the stream, in order, from a push consumer without acknowledgements.
+
+A consumer numbers its deliveries, and sends heartbeats. If a number is missing or it falls silent, the reader gets a new one that
+begins after the last message taken. Flow control is answered when the messages before it were taken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final, NamedTuple
+
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.ports import Message, Subscribed
+from meshfold.mesh.durable.jetstream import JetStream
+from meshfold.mesh.durable.messages import Anchor, Following
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("HEARTBEAT_S", "RETRY_S", "Delivery", "EntryReader")
+
+#: Seconds between the heartbeats of an idle consumer.
+HEARTBEAT_S: Final = 1.0
+#: A consumer that was silent for so many heartbeats is replaced. The number doubles while new ones stay silent, too, because one
+#: large message can take that long on a slow link.
+SILENT_BEATS: Final = 3
+SILENT_BEATS_MAX: Final = 96
+#: Seconds before a failed request is repeated; they double up to the maximum.
+RETRY_S: Final = 0.1
+RETRY_S_MAX: Final = 0.8
+#: Bytes that may wait here, each message counted with 256 more. The server's flow control normally stops it earlier.
+QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
+#: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time, messages left.
+_REPLY: Final = re.compile(
+    r"\$JS\.ACK\.(?:[^.]+\.[^.]+\.)?[^.]+\.[^.]+\.\d+\.(\d{1,18})\.(\d{1,18})\.([0-8]?\d{1,18})\.(\d{1,20})(?:\.[^.]+)?"
+)
+
+
+class Delivery(NamedTuple):
+    """A message of the stream. Nothing in it is verified."""
+
+    seq: int
+    time_ns: int
+    subject: str
+    data: bytes
+    headers: Mapping[str, str]
+    #: messages that were stored behind it when it was sent
+    left: int
+
+    @property
+    def anchor(self) -> Anchor:
+        """Its place in the stream."""
+        return Anchor(self.seq, self.time_ns)
+
+
+class _Consumer:
+    """What has arrived from one consumer."""
+
+    def __init__(self, outages: int) -> None:
+        self.outages = outages
+        #: deliveries, subjects for flow control, and None where the consumer had nothing left
+        self.queue: deque[Delivery | str | None] = deque()
+        self.size_bytes = 0
+        self.delivered = 0
+        self.heard = False
+        self.broken = False
+
+    def receive(self, message: Message) -> None:
+        self.heard = True
+        self.broken |= self.size_bytes + 256 * len(self.queue) > QUEUE_BYTES_MAX
+        if self.broken:
+            return
+        # Only the reply subject tells a delivery from a status, because a stored message can have any header.
+        if found := _REPLY.fullmatch(message.reply):
+            seq, number, time_ns, left = map(int, found.groups())
+            self.broken = number != self.delivered + 1
+            if not self.broken:
+                self.delivered = number
+                self.size_bytes += len(message.data)
+                self.queue.append(
+                    Delivery(seq, time_ns, message.subject, message.data, message.headers, left)
+                )
+            return
+        flow = message.reply or message.headers.get("Nats-Consumer-Stalled", "")
+        last = message.headers.get("Nats-Last-Consumer", str(self.delivered))
+        self.broken = message.headers.get("Status") != "100" or last != str(self.delivered)
+        item = flow if flow.startswith("$JS.FC.") else None
+        if not self.broken and not (self.queue and self.queue[-1] == item):
+            self.queue.append(item)
+
+
+class EntryReader:
+    """Reads messages from the stream. One task at a time may use it.
+
+    :param create: creates a consumer that delivers to this token of the node's inbox, and begins after the anchor
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        jetstream: JetStream,
+        create: Callable[[str, Anchor], Awaitable[Following]],
+        after: Anchor,
+    ) -> None:
+        self._runtime = runtime
+        self._jetstream = jetstream
+        self._create = create
+        self._after = after
+        self._consumer: _Consumer | None = None
+        self._subscription: Subscribed | None = None
+        self._arrived = asyncio.Event()
+        self._silent = 0
+        self._silent_max = SILENT_BEATS
+        #: whether nothing was stored behind the last message taken
+        self.caught_up = False
+        #: the answer that created the present consumer
+        self.following = Following(0)
+        #: why there is no consumer at the moment
+        self.trouble: MeshfoldError | None = None
+
+    async def open(self) -> None:
+        """Get a consumer if there is none. It tries until the broker and a voter answer.
+
+        :raises MeshfoldError: what `create` raises, unless a retry can help
+        """
+        pause_s = RETRY_S
+        while self._consumer is None:
+            try:
+                await self._open()
+                self.trouble = None
+            except MeshfoldError as error:
+                self.trouble = error
+                if not error.retryable:
+                    raise
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+    async def _open(self) -> None:
+        await self.close()
+        runtime, token, consumer = self._runtime, os.urandom(16).hex(), _Consumer(self._jetstream.outages)
+        subject = f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}"
+        self._subscription = await runtime.transport.subscribe(subject, partial(self._on_message, consumer))
+        self.following = await self._create(token, self._after)
+        self._consumer, self._silent, self.caught_up = consumer, 0, not self.following.backlog
+
+    def _on_message(self, consumer: _Consumer, message: Message) -> None:
+        consumer.receive(message)
+        self._arrived.set()
+
+    async def next(self) -> Delivery:
+        """Return the next message. Cancelling the call loses none. Raises as `open`."""
+        while (delivery := await self.poll()) is None:
+            pass
+        return delivery
+
+    async def poll(self) -> Delivery | None:
+        """Return the next message, or None after a heartbeat at the latest. Raises as `open`."""
+        consumer = self._consumer
+        if consumer is None:
+            await self.open()
+            return None
+        if not consumer.queue:
+            await self._wait(consumer)
+        if not consumer.queue:
+            return None
+        item = consumer.queue.popleft()
+        if isinstance(item, Delivery):
+            consumer.size_bytes -= len(item.data)
+            self._after, self.caught_up = item.anchor, not item.left
+            return item
+        if item is None:
+            self.caught_up = not consumer.queue
+        else:
+            await self._runtime.transport.publish(item, b"")
+        return None
+
+    async def _wait(self, consumer: _Consumer) -> None:
+        if consumer.broken or consumer.outages != self._jetstream.outages:
+            self._consumer, self.caught_up = None, False
+            if not consumer.delivered:
+                await asyncio.sleep(RETRY_S)
+            return
+        self._arrived.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HEARTBEAT_S):
+                await self._arrived.wait()
+        self._silent = 0 if self._arrived.is_set() else self._silent + 1
+        if self._silent >= self._silent_max:
+            consumer.broken = True
+            self._silent_max = SILENT_BEATS if consumer.heard else min(2 * self._silent_max, SILENT_BEATS_MAX)
+
+    async def close(self) -> None:
+        """Stop the delivery. The server then removes the consumer. Idempotent."""
+        subscription, self._subscription, self._consumer = self._subscription, None, None
+        if subscription is not None:
+            await subscription.close()

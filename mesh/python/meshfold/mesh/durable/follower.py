@@ -1,0 +1,297 @@
+"""`Follower`: the batches of durable routes in the order of the stream: verified, opened, and each once.
+
+History and new entries come from the same consumer, so there is no switch between them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+from meshfold.core import Route
+from meshfold.core.errors import FrameRejected, GrantDenied, KeyMissing
+from meshfold.core.model.registry import Action, FrameKind
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, unpack
+from meshfold.mesh.durable.entry_reader import Delivery, EntryReader
+from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.proofs import Proofs
+from meshfold.mesh.runtime.policy_sync import PolicySync
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Header, Identity, Opened
+from meshfold.security.chunks import Chunk, Reassembly
+from meshfold.security.epochs import unpack_vector
+from meshfold.security.frame import Flags
+
+__all__ = ("Follower", "StoredBatch")
+
+#: Seconds between two attempts to open a frame whose key is missing.
+KEY_POLL_S: Final = 0.1
+#: Attempts before the key of an earlier epoch counts as not granted, and before an epoch counts as one that does not exist.
+PAST_KEY_ATTEMPTS: Final = 10
+NEXT_KEY_ATTEMPTS: Final = 900
+#: An attempt counts only if the voters were heard within this time.
+VOTERS_HEARD_MS: Final = 15_000
+#: Entries for which the position stays before a batch whose chunks are incomplete.
+CHUNK_ENTRIES_MAX: Final = 65_536
+#: Frames and bytes after which other tasks get a turn.
+TURN_FRAMES: Final = 16
+TURN_BYTES: Final = 256 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBatch:
+    """A batch from the store. `payload` is None for a reader of metadata."""
+
+    #: the number of its entry in the stream
+    seq: int
+    route: Route[Any]
+    #: the node that stored it
+    sender: bytes
+    producer: bytes
+    incarnation: bytes
+    first_seq: int
+    count: int
+    schema_id: bytes
+    meta: bytes
+    payload: bytes | None
+    #: the fencing token that the sender named
+    token: int
+    #: events at its beginning that an earlier batch had, too
+    seen: int = 0
+    #: events that are missing before it, and the entry with the last events before them
+    missed: int = 0
+    previous_seq: int = 0
+    #: whether later events of its incarnation came first
+    late: bool = False
+
+    @property
+    def last_seq(self) -> int:
+        """The number of its last event."""
+        return self.first_seq + self.count - 1
+
+    @property
+    def source(self) -> bytes:
+        """Its key in `Position.sources`."""
+        return self.route.addr.tag + self.producer + self.incarnation
+
+
+class Follower:
+    """Reads durable routes. Made by `DurableLog.follow`. One task at a time may use it."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        policy_sync: PolicySync,
+        proofs: Proofs,
+        entries: EntryReader,
+        routes: Sequence[Route[Any]],
+        position: Position,
+    ) -> None:
+        self._runtime = runtime
+        self._policy_sync = policy_sync
+        self._proofs = proofs
+        self.entries = entries
+        self._routes = {route.address: route for route in routes}
+        #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
+        self._actions = {route.address: self._action(route) for route in routes}
+        #: after the last batch that was returned
+        self.position = position
+        self._frames: deque[tuple[Delivery, Route[Any], bytes]] = deque()
+        self._chunks = Reassembly()
+        self._entries_since_chunk = 0
+        self._work = 0
+        #: events that were skipped because the reader had them, and because their keys do not exist
+        self.duplicates = 0
+        self.unreadable = 0
+
+    def _action(self, route: Route[Any]) -> Action:
+        runtime = self._runtime
+        allowed = (
+            action
+            for action in (Action.PAYLOAD_OPEN, Action.OWN)
+            if runtime.book.decide(runtime.identity.tag, action, route.addr).allowed
+        )
+        return next(allowed, Action.META_READ)
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing was stored behind the last batch when that was sent."""
+        return self.entries.caught_up and not self._frames
+
+    async def next(self) -> StoredBatch:
+        """Return the next batch. It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.
+
+        :raises GrantDenied: if this node may not read a route, or needs REPLAY_READ for the next frame
+        :raises ConfigError: if the server has no JetStream
+        """
+        while (batch := await self.poll()) is None:
+            pass
+        return batch
+
+    async def backlog(self) -> AsyncIterator[StoredBatch]:
+        """Yield batches until `caught_up`. Raises as `next`."""
+        while not self.caught_up:
+            if (batch := await self.poll()) is not None:
+                yield batch
+
+    async def poll(self) -> StoredBatch | None:
+        """Work on the next frame, and return its batch if that is new. Raises as `next`."""
+        if self._work >= TURN_BYTES:
+            self._work = 0
+            await asyncio.sleep(0)
+        self._work += TURN_BYTES // TURN_FRAMES
+        if not self._frames and (delivery := await self.entries.poll()) is not None:
+            self._unpack(delivery)
+        if not self._frames:
+            return None
+        entry, route, frame = self._frames[0]
+        self._work += len(frame)
+        self._runtime.require(self._actions[route.address], route)
+        try:
+            batch = await self._take(entry, route, frame)
+        except FrameRejected as error:
+            self._runtime.refusals.reject(error.reason, route.text)
+            self._frames.clear()
+            return None
+        self._frames.popleft()
+        if not self._frames:
+            self._finish(entry)
+        return batch
+
+    def _unpack(self, entry: Delivery) -> None:
+        try:
+            route = self._routes.get(entry.subject.split(".", 4)[-1])
+            if route is None:
+                raise FrameRejected("route", "an entry of another route")
+            self._frames.extend((entry, route, frame) for frame in unpack(entry.data))
+        except FrameRejected as error:
+            self._runtime.refusals.reject(error.reason, entry.subject)
+
+    def _finish(self, entry: Delivery) -> None:
+        """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
+        self._entries_since_chunk += 1
+        if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
+            self._chunks = Reassembly()
+        if not len(self._chunks):
+            self.position.anchor = entry.anchor
+
+    async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> StoredBatch | None:
+        header, payloads = Header.parse(frame), self._actions[route.address] is not Action.META_READ
+        # A large batch is stored as chunks, and once more without its payload.
+        if not header.payload_len if payloads else header.kind is FrameKind.CHUNK:
+            return None
+        sender = await self._proofs.writer(route.addr, header.sender_tag, entry)
+        opened = await self._open(route, header, frame, sender, payloads)
+        if opened is not None and header.kind is FrameKind.CHUNK:
+            opened = self._reassemble(route, opened)
+        return None if opened is None else self._note(entry, route, opened)
+
+    async def _open(
+        self, route: Route[Any], header: Header, frame: bytes, sender: Identity, payloads: bool
+    ) -> Opened | None:
+        """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will."""
+        runtime, attempts = self._runtime, 0
+        while True:
+            try:
+                return runtime.opener.open_stored(route.addr, frame, sender, route.secrecy, payloads=payloads)
+            except KeyMissing:
+                attempts += runtime.policy.in_grace(runtime.clock.mono_ms(), VOTERS_HEARD_MS)
+            source = route.addr.tag + sender.tag + header.incarnation
+            numbers = header.first_seq, header.first_seq + header.n_events - 1
+            has_events = header.schema_id != SNAPSHOT_SCHEMA
+            if has_events and self.position.has(source, *numbers):
+                return None
+            if self._key_is_gone(route, header, attempts):
+                if has_events:
+                    self.position.touch(source).add(*numbers)
+                    self.unreadable += header.n_events
+                return None
+            self._policy_sync.request_keys()
+            await asyncio.sleep(KEY_POLL_S)
+
+    def _key_is_gone(self, route: Route[Any], header: Header, attempts: int) -> bool:
+        """Whether the epoch of a frame was shredded, or never existed.
+
+        :raises GrantDenied: if it has ended, and this node was not given its key
+        """
+        runtime, vector, tokens = self._runtime, unpack_vector(header.key_epochs), route.addr.tokens
+        epochs, name = runtime.keyring.epochs, runtime.identity.name
+        if any(one.shredded and (one.path, one.vector) == (tokens, vector) for one in epochs.raises):
+            return True
+        current = epochs.vector(tokens, runtime.clock.now_ms())
+        if vector < current and attempts >= PAST_KEY_ATTEMPTS:
+            raise GrantDenied(
+                f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
+                " under a key that was replaced",
+                fix=f"to allow it, run: meshfold grant issue {name} {route.text} --action REPLAY_READ"
+                f" --caveat epochs=0..{runtime.policy_epoch}",
+                principal=name,
+                action="REPLAY_READ",
+                route=route.text,
+                because="no grant includes that key",
+            )
+        return vector > current and attempts >= NEXT_KEY_ATTEMPTS
+
+    def _reassemble(self, route: Route[Any], opened: Opened) -> Opened | None:
+        header, self._entries_since_chunk = opened.header, 0
+        # The metadata of a chunk ends with the hash of its batch.
+        key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
+        try:
+            whole = self._chunks.add(
+                key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
+            )
+        except FrameRejected as error:
+            # Usually it was stored twice. The other frames of its entry may still be new.
+            self._runtime.refusals.reject(error.reason, route.text)
+            return None
+        return None if whole is None else Opened(header, opened.sender, *whole)
+
+    def _note(self, entry: Delivery, route: Route[Any], opened: Opened) -> StoredBatch | None:
+        """Add a batch to the position, and return it unless it was there."""
+        header, sender = opened.header, opened.header.sender_tag
+        (token, origin), meta = Envelope.unwrap(opened.meta)
+        ids = (sender, header.incarnation) if origin is None else (origin.producer, origin.incarnation)
+        first, last = header.first_seq, header.first_seq + header.n_events - 1
+        fields = (
+            entry.seq,
+            route,
+            sender,
+            *ids,
+            first,
+            header.n_events,
+            header.schema_id,
+            meta,
+            opened.payload,
+            token,
+        )
+        if header.schema_id == SNAPSHOT_SCHEMA:
+            return StoredBatch(*fields)
+        seen = self.position.touch(route.addr.tag + b"".join(ids))
+        known, highest, previous_seq = seen.leading(first, last), seen.last, seen.entry_seq
+        self.duplicates += known
+        if known == header.n_events:
+            return None
+        # A reader that began in the middle does not want the earlier events, even if they are stored again.
+        seen.add(1 if self.position.since_ns and not highest else first, last)
+        seen.entry_seq = entry.seq
+        missed = max(0, first - highest - 1) if highest else 0
+        return StoredBatch(*fields, known, missed, previous_seq, last < highest)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> StoredBatch:
+        return await self.next()
+
+    async def close(self) -> None:
+        """Stop reading. Idempotent."""
+        await self.entries.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

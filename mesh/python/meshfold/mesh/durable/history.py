@@ -1,0 +1,229 @@
+"""`HistoryRead`: reads every event of a route, for `at_least_once` and `effectively_once`. With a name it saves its position."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.model.registry import Taint
+from meshfold.mesh.durable.committer import Committer
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable.follower import Follower, StoredBatch
+from meshfold.mesh.durable.incoming import DurableRead
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.options import ReadOptions
+from meshfold.mesh.durable.position import Position
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("HistoryRead",)
+
+#: Seconds between two saved positions, and between two acknowledgements to producers.
+SAVE_S: Final = 0.1
+#: An acknowledgement is tried so often, with this pause in seconds.
+ACKNOWLEDGE_ATTEMPTS: Final = 150
+ACKNOWLEDGE_S: Final = 2.0
+#: Producers that are acknowledged: those that were heard last.
+ACKNOWLEDGED_MAX: Final = 256
+#: The first byte of a saved position says whether events behind it may have been delivered.
+_EXACT: Final = b"\0"
+_BEHIND: Final = b"\1"
+
+
+class HistoryRead(DurableRead):
+    """A reader of all events. It is ready when it has delivered its first batch, or found that there is none."""
+
+    def __init__(
+        self, runtime: Runtime, log: DurableLog, committer: Committer, route: Route[Any], options: ReadOptions
+    ) -> None:
+        super().__init__(runtime, log, route, options)
+        self._committer = committer
+        self._key = f"reader/{route.address}/{options.name}"
+        self._in_cut = options.contract == "effectively_once"
+        self.busy = False
+        #: `since`, until that event was found
+        self._seeking = options.since if options.since == "last" or isinstance(options.since, int) else None
+        #: whether an earlier run may have delivered the next events; it ends when this one has caught up
+        self._redelivers = False
+        #: a position that waits to be saved, and the events that were delivered before it
+        self._unsaved: tuple[dict[str, bytes], int] | None = None
+        self._moved = asyncio.Event()
+        self._saved = b""
+        self._was_saved = asyncio.Event()
+
+    async def _resume(self) -> Follower:
+        position, store = Position(since_ns=self.options.since_ns), self._committer.store
+        if self.options.name is not None:
+            if saved := await store.note(self._key):
+                position, self._seeking, self._redelivers = (
+                    Position.decode(saved[1:]),
+                    None,
+                    saved[:1] == _BEHIND,
+                )
+                self.committed({self._key: saved})
+            if self._in_cut:
+                await self._committer.restore()
+        follower = self._log.follow([self.route], position)
+        if self._in_cut:
+            self._committer.inputs.append(self)
+        return follower
+
+    async def _read(self) -> None:
+        follower = self._follower = self._follower or await self._resume()
+        await self._open(follower)
+        self._check_expired(follower)
+        jobs: list[asyncio.Task[None]] = []
+        try:
+            if self.options.name is not None:
+                jobs.append(self._loop.create_task(self._acknowledge()))
+                if not self._in_cut:
+                    await self._mark_running()
+                    jobs.append(self._loop.create_task(self._save_regularly()))
+            await self._seek(follower)
+            await self._follow(follower)
+        finally:
+            await end_jobs(jobs)
+
+    async def _mark_running(self) -> None:
+        """Note on the disk that events behind the saved position are going to be delivered."""
+        notes = {self._key: _BEHIND + self._saved} if self._saved else self.notes()
+        await self._committer.store.write((), notes)
+        self.committed(notes)
+
+    def _check_expired(self, follower: Follower) -> None:
+        state = follower.entries.following.routes.get(self.route.address)
+        if state is not None and 0 < follower.position.anchor.seq < state.expired_seq:
+            what = f"events of {self.route.text} expired before {self.options.name} had read them: keep more, or read sooner"
+            self._runtime.problems.report(f"expired {self.route.address}", what)
+
+    async def _seek(self, follower: Follower) -> None:
+        """Skip the events before `since`."""
+        found, since = None, self._seeking
+        if isinstance(since, int):
+            while found is None or found.last_seq < since:
+                if follower.caught_up:
+                    self._working()
+                found = await follower.poll()
+        elif since is not None:
+            async for batch in follower.backlog():
+                found = batch
+        self._seeking = None
+        if found is not None:
+            first = since if isinstance(since, int) else found.last_seq
+            await self._take(replace(found, seen=max(found.seen, first - found.first_seq), missed=0))
+
+    async def _follow(self, follower: Follower) -> None:
+        while True:
+            if follower.caught_up:
+                self._redelivers = False
+                self._working()
+            if self._in_cut:
+                await self._committer.may_read.wait()
+            batch = await follower.poll()
+            if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                await self._take(batch)
+
+    async def _take(self, batch: StoredBatch) -> None:
+        # It stays set after an error, so that no position behind this batch is saved.
+        self.busy = True
+        taints = [Taint.DELIVERY_DUPLICATED] if self._redelivers else []
+        if batch.missed:
+            self._drop(batch, await self._why_missing(batch), batch.missed)
+        if batch.late:
+            self._drop(batch, "link_loss", -batch.count)
+            taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
+        await self._deliver(batch, batch.seen, taints)
+        self.busy = False
+        if self._in_cut:
+            self._committer.delivered(batch.count)
+        elif self.options.name is not None and self._unsaved is None:
+            self._propose()
+
+    async def _why_missing(self, batch: StoredBatch) -> str:
+        with contextlib.suppress(MeshfoldError):
+            state = await self._log.state(self.route)
+            if state is not None and state.expired_seq > batch.previous_seq:
+                return "expired"
+        return "link_loss"
+
+    def notes(self, *, final: bool = False) -> dict[str, bytes]:
+        """The position, to be written. There is none before `since` was found."""
+        if self._follower is None or self._seeking is not None:
+            return {}
+        exact = (self._in_cut or final) and not self._redelivers
+        return {self._key: (_EXACT if exact else _BEHIND) + self._follower.position.encode()}
+
+    def committed(self, notes: dict[str, bytes]) -> None:
+        """Note that a position is on the disk."""
+        if self._key in notes:
+            self._saved = notes[self._key][1:]
+            self._was_saved.set()
+
+    def _propose(self) -> None:
+        self._unsaved = self.notes(), self._delivered
+        self._moved.set()
+
+    def _consumed(self) -> int:
+        """The delivered events that wait neither in the inlet nor in a queue of the route."""
+        edges = [one for one in self._runtime.graph.flow.edges() if one.route.address == self.route.address]
+        return self._delivered - self._inlet.held - max((one.counters.pending for one in edges), default=0)
+
+    async def _save_regularly(self) -> None:
+        while True:
+            await self._moved.wait()
+            assert self._unsaved is not None
+            notes, delivered = self._unsaved
+            consumed = self._consumed() >= delivered
+            # Time for the work on the event that was taken from a queue last.
+            await asyncio.sleep(SAVE_S)
+            if consumed and await self._save(notes):
+                self._unsaved = None
+                self._moved.clear()
+                if self._delivered > delivered and not self.busy:
+                    self._propose()
+
+    async def _save(self, notes: dict[str, bytes]) -> bool:
+        try:
+            await self._committer.store.write((), notes)
+        except MeshfoldError as error:
+            self._runtime.problems.report(
+                self._key, f"the position in {self.route.text} is not saved: {error}"
+            )
+            return False
+        self._runtime.problems.clear(self._key)
+        self.committed(notes)
+        return True
+
+    async def _acknowledge(self) -> None:
+        """Tell the producers up to which event the saved position has no gap."""
+        told: dict[bytes, tuple[bytes, int]] = {}
+        attempts = 0
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ACKNOWLEDGE_S if attempts else None):
+                    await self._was_saved.wait()
+                    attempts = ACKNOWLEDGE_ATTEMPTS
+            self._was_saved.clear()
+            sources = list(Position.decode(self._saved).sources.items())[-ACKNOWLEDGED_MAX:]
+            marks = {
+                source[8:16]: (source[16:], seen.ranges[0][1]) for source, seen in sources if seen.ranges
+            }
+            due = [tag for tag, mark in marks.items() if told.get(tag) != mark]
+            calls = (self._log.acknowledge(self.route, tag, *marks[tag], "stored") for tag in due)
+            errors = dict(zip(due, await asyncio.gather(*calls, return_exceptions=True), strict=True))
+            told = {tag: mark for tag, mark in marks.items() if errors.get(tag) is None}
+            attempts = attempts - 1 if len(told) < len(marks) else 0
+            await asyncio.sleep(SAVE_S)
+
+    async def _close(self) -> None:
+        if self._state == "closed":
+            return
+        await super()._close()
+        if self in self._committer.inputs:
+            await self._committer.remove_input(self)
+        elif self.options.name is not None and not self.busy and self._consumed() >= self._delivered:
+            await self._save(self.notes(final=True))

@@ -1,0 +1,229 @@
+"""`DurableRead`: the base of the bridges that read a route from the store into the graph."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from meshfold._native import forget_producer
+from meshfold.core import Event, Route
+from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
+from meshfold.core.model.registry import Taint
+from meshfold.core.schema import rewrite_payloads
+from meshfold.mesh.bridge.base import Bridge
+from meshfold.mesh.bridge.rate import RateMeter
+from meshfold.mesh.durable.follower import Follower, StoredBatch
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.options import ReadOptions
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("DurableRead",)
+
+#: Incarnations that the inlet tracks and that have a row of their own. A route's history can have any number.
+INCARNATIONS_MAX: Final = 128
+#: Seconds before a reader that was refused tries again.
+REFUSED_S: Final = 2.0
+
+
+@dataclass(slots=True)
+class _Account:
+    """The events of one incarnation. `offered` comes from the event numbers, `delivered` from the inlet."""
+
+    offered: int = 0
+    delivered: int = 0
+    pending: int = 0
+    dropped: Counter[str] = field(default_factory=Counter[str])
+    #: the last number that the inlet got, and the highest
+    last_seq: int = -1
+    highest_seq: int = 0
+
+
+class DurableRead(Bridge):
+    """Delivers batches to the graph as fast as its readers give credit. After a refusal it goes on once the cause has ended."""
+
+    def __init__(self, runtime: Runtime, log: DurableLog, route: Route[Any], options: ReadOptions) -> None:
+        super().__init__(route, runtime.loop)
+        self._runtime = runtime
+        self._log = log
+        self.options = options
+        self._follower: Follower | None = None
+        self._inlet = runtime.graph.links.inlet(route, name="bridge")
+        self._credit = asyncio.Event()
+        self._inlet.on_credit(self._on_credit)
+        self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
+        self._accounts: dict[tuple[bytes, bytes], _Account] = {}
+        self._delivered = self._frames = 0
+        self._dropped: Counter[str] = Counter()
+        self.rate = RateMeter(runtime.clock.mono_ns())
+        self._problem = f"reading {route.address}"
+
+    def start(self) -> None:
+        """Begin to read."""
+        self._start(self._run)
+
+    @abstractmethod
+    async def _read(self) -> None:
+        """Read until cancelled. It is called again after an error."""
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._read()
+            except MeshfoldError as error:
+                self._fail(error)
+                self._runtime.problems.report(self._problem, f"{self.route.text} is not read: {error}")
+                if isinstance(error, SchemaMismatch | WiringError | TaintExceeded):
+                    return
+                await asyncio.sleep(REFUSED_S)
+
+    def _working(self) -> None:
+        if self._state != "ready":
+            self._recover()
+            self._runtime.problems.clear(self._problem)
+
+    async def _open(self, follower: Follower) -> None:
+        """Get a consumer.
+
+        :raises WiringError: if the route's contract does not give what this reader asks for
+        """
+        await follower.entries.open()
+        state = follower.entries.following.routes.get(self.route.address)
+        if state is not None and state.contract == "latest" != self.options.contract:
+            raise WiringError(
+                f"{self.route.text} keeps only its latest values",
+                fix='read it with contract="latest"',
+                item=self.route.text,
+            )
+
+    def _on_credit(self) -> None:
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._credit.set)
+
+    def _account(self, batch: StoredBatch) -> _Account:
+        ids = batch.producer, batch.incarnation
+        account = self._accounts[ids] = self._accounts.pop(ids, None) or _Account()
+        if len(self._accounts) > INCARNATIONS_MAX:
+            oldest = next(iter(self._accounts))
+            del self._accounts[oldest]
+            forget_producer(self._runtime.graph, self.route, *oldest)
+        return account
+
+    def _drop(self, batch: StoredBatch, reason: str, count: int) -> None:
+        """Count events of a batch's incarnation as dropped. A negative count takes that back."""
+        account = self._account(batch)
+        count = max(count, -account.dropped[reason])
+        account.offered += count
+        account.dropped[reason] += count
+        self._dropped[reason] += count
+
+    async def _deliver(self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = ()) -> None:
+        """Push a batch without its first `skip` events. Return when the graph has taken all.
+
+        :raises SchemaMismatch: if it has a schema that the route neither has nor converts
+        :raises TaintExceeded: if the route does not allow its taints
+        """
+        graph, ids = self._runtime.graph, (batch.producer, batch.incarnation)
+        if ids == (graph.producer, graph.incarnation):
+            return
+        account, before_seq = self._account(batch), batch.first_seq + skip - 1
+        if account.last_seq != before_seq:
+            # The position decides what is new, not the inlet.
+            forget_producer(graph, self.route, *ids)
+            self._inlet.expect(*ids, before_seq)
+        try:
+            taken = self._inlet.push(
+                batch.meta,
+                self._upcast(batch),
+                producer=ids[0],
+                incarnation=ids[1],
+                taints=(*self._taints, *taints),
+            )
+        except DecodeError:
+            self._runtime.refusals.reject("batch", self.route.text)
+            self._drop(batch, "link_loss", batch.count - skip)
+            return
+        account.last_seq, account.highest_seq = taken.last_seq, max(account.highest_seq, batch.last_seq)
+        account.offered += batch.count - skip
+        count = account.pending = taken.delivered + taken.held
+        self._delivered += count
+        self._frames += 1
+        if self.options.contract != "latest":
+            self._working()
+        while taken.held and self._inlet.held:
+            await self._credit.wait()
+            self._credit.clear()
+        account.delivered, account.pending = account.delivered + count, 0
+        self.rate.note(self._runtime.clock.mono_ns(), count, None)
+
+    def _upcast(self, batch: StoredBatch) -> bytes | None:
+        schema = self.route.schema
+        if batch.schema_id == schema.id:
+            return batch.payload
+        if batch.schema_id not in schema.upcasters:
+            raise SchemaMismatch(
+                f"{self.route.text} has stored events of another schema than the one declared here",
+                fix="declare the route with that schema, accept it as an older version, or begin later with since=",
+                route=self.route.text,
+                expected=schema.name,
+                found=batch.schema_id.hex(),
+            )
+
+        def upcast(data: bytes) -> bytes | None:
+            try:
+                return schema.upcast(batch.schema_id, data)
+            except DecodeError:
+                self._runtime.refusals.reject("schema", self.route.text)
+                return None
+
+        return None if batch.payload is None else rewrite_payloads(batch.payload, upcast)
+
+    def latest(self) -> Event[Any] | None:
+        """The newest event of the route in this graph."""
+        return self._runtime.graph.latest(self.route)
+
+    def flow(self, reader: str) -> list[dict[str, Any]]:
+        """The accounting of the last incarnations, as far as this reader has come."""
+        return [
+            {
+                "route": self.route.text,
+                "reader": reader,
+                "producer": producer.hex(),
+                "incarnation": incarnation.hex(),
+                "published": one.highest_seq,
+                "offered": one.offered,
+                "delivered": one.delivered,
+                "dropped": dict(+one.dropped),
+                "pending": one.pending,
+                "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
+                "unknown_tail": 0,
+                "rate_hz": self.rate.rate_hz(self._runtime.clock.mono_ns()),
+                "latency_ms": self.rate.latency_ms(),
+            }
+            for (producer, incarnation), one in self._accounts.items()
+        ]
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are `held` for credit; and
+        whether the reader has `caught_up`.
+        """
+        follower, held = self._follower, self._inlet.held
+        return {
+            "frames": self._frames,
+            "delivered": self._delivered - held,
+            "dropped": dict(self._dropped + Counter(epoch_unknown=follower.unreadable if follower else 0)),
+            "duplicates": follower.duplicates if follower else 0,
+            "held": held,
+            "caught_up": follower is not None and follower.caught_up and not held,
+        }
+
+    async def _close(self) -> None:
+        await self._stop_jobs()
+        self._state = "closed"
+        self._runtime.problems.clear(self._problem)
+        if self._follower is not None:
+            await self._follower.close()

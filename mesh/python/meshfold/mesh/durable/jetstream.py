@@ -1,0 +1,143 @@
+"""`JetStream`: sends requests to the broker's store, and turns its refusals into errors.
+
+The JetStream client of nats-py is not used: its ordered consumers lose messages silently, and its requests wait for their whole
+timeout after a reconnect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import os
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+from meshfold.core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
+from meshfold.core.ports import Message, TransportEvent
+from meshfold.mesh.durable.entry import LABEL_HEADER, Label
+from meshfold.mesh.durable.messages import Declared
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("FULL", "JetStream", "not_enabled")
+
+#: Error codes of the server.
+NOT_ENABLED: Final = (10039, 10076)
+NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
+OTHER_STREAM: Final = 10060
+FULL: Final = "the broker's store is full"
+
+
+def not_enabled() -> ConfigError:
+    """The error for a server without JetStream."""
+    return ConfigError(
+        "durable routes need JetStream, and the NATS server does not offer it to this mesh",
+        fix='add `jetstream { store_dir: "FOLDER" }` to its configuration, and enable it for the account',
+        item="jetstream",
+    )
+
+
+def _error(code: object, description: str) -> MeshfoldError:
+    if code in NOT_ENABLED:
+        return not_enabled()
+    if code == OTHER_STREAM:
+        return StoreDamaged("the broker has lost its stream, and has a new one", path="jetstream", offset=0)
+    if code in NO_SPACE or "insufficient storage" in description:
+        return StoreUnavailable(
+            f"{FULL}: {description}",
+            fix="give it more space, lower keep_bytes, or free the space of a route with `meshfold route purge`",
+            path="jetstream",
+            because="full",
+        )
+    return StoreUnavailable(
+        f"JetStream refused: {description}", path="jetstream", because="unsure", err_code=code
+    )
+
+
+class JetStream:
+    """The requests of one node. Each has a random reply subject, so that no other member can answer in the broker's place."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._inbox = f"{runtime.subjects.inbox(runtime.identity.tag)}.{os.urandom(16).hex()}"
+        self._waiting: dict[str, asyncio.Future[Message | None]] = {}
+        self._subscribing = asyncio.Lock()
+        self._subscribed = False
+        self._labels = itertools.count(1)
+        #: how often the connection was lost; the server may have restarted each time
+        self.outages = 0
+        runtime.transport.on_event(self._on_event)
+
+    def _on_event(self, event: TransportEvent) -> None:
+        if event.kind == "disconnected":
+            self.outages += 1
+            for reply in self._waiting:
+                self._answer(reply, None)
+
+    def _answer(self, reply: str, message: Message | None) -> None:
+        waiting = self._waiting.get(reply)
+        if waiting is not None and not waiting.done():
+            waiting.set_result(message)
+
+    async def _subscribe(self) -> None:
+        async with self._subscribing:
+            if not self._subscribed:
+                await self._runtime.transport.subscribe(
+                    f"{self._inbox}.*", lambda one: self._answer(one.subject, one)
+                )
+                self._subscribed = True
+
+    async def request(
+        self, subject: str, data: bytes, timeout_s: float, headers: Mapping[str, str] | None = None
+    ) -> dict[str, Any]:
+        """Send a request once, and return the answer.
+
+        :raises TransportTimeout: if there is none; the request may have been executed
+        :raises StoreUnavailable: if the server refuses; `because` is `full` if it has no space
+        :raises StoreDamaged: if the stream is not the expected one
+        :raises ConfigError: if JetStream is not enabled
+        """
+        transport, loop, message = self._runtime.transport, self._runtime.loop, None
+        # Without a connection the client would keep the message, and send it to a server that may have lost earlier ones.
+        if transport.connected:
+            await self._subscribe()
+            reply = f"{self._inbox}.{os.urandom(8).hex()}"
+            answer = self._waiting[reply] = loop.create_future()
+            timer = loop.call_later(timeout_s, self._answer, reply, None)
+            try:
+                await transport.publish(subject, data, reply=reply, headers=headers)
+                message = await answer
+            finally:
+                timer.cancel()
+                del self._waiting[reply]
+        if message is None or not message.data:
+            raise TransportTimeout("JetStream does not answer", subject=subject, timeout_s=timeout_s)
+        try:
+            document = msgspec.json.decode(message.data, type=dict[str, Any])
+            refusal = msgspec.convert(document.get("error", {}), dict[str, Any])
+        except msgspec.MsgspecError as error:
+            raise _error(0, f"an answer that is none ({error})") from None
+        if refusal:
+            raise _error(refusal.get("err_code"), str(refusal.get("description"))[:200])
+        return document
+
+    async def store(
+        self, subject: str, data: bytes, events: int, declared: Declared, timeout_s: float
+    ) -> tuple[int, bytes]:
+        """Store a message with a label. Return its number in the stream and its SHA-256. Raises as `request`.
+
+        It has no `Nats-Msg-Id`: those count for the whole stream, so another writer could suppress it.
+        """
+        runtime, digest = self._runtime, hashlib.sha256(data).digest()
+        # The times of start records rise even if the clock is set back.
+        run = runtime.start_record.hlc if runtime.start_record is not None else runtime.started_ms << 16
+        label = Label(runtime.identity.tag, run, next(self._labels), events, digest)
+        headers = {
+            "Nats-Expected-Stream": declared.stream,
+            LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),
+        }
+        seq = (await self.request(subject, data, timeout_s, headers)).get("seq")
+        if not isinstance(seq, int) or not 0 < seq < 2**63:
+            raise _error(0, "an acknowledgement without a number")
+        return seq, digest

@@ -1,0 +1,72 @@
+"""`LatestRead`: delivers the newest value of every key, and then each new one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshfold.core import Route
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable.follower import Follower, StoredBatch
+from meshfold.mesh.durable.incoming import DurableRead
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.options import ReadOptions
+from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.snapshots import check_token, load_values
+from meshfold.mesh.durable.values import Part
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("LatestRead",)
+
+
+class LatestRead(DurableRead):
+    """A reader with the contract `latest`. It is ready when the graph has all stored values.
+
+    If it has missed events, it loads all values again, and delivers those that it does not have.
+    """
+
+    def __init__(self, runtime: Runtime, log: DurableLog, route: Route[Any], options: ReadOptions) -> None:
+        super().__init__(runtime, log, route, options)
+        #: the events whose effect the graph has
+        self._applied = Position()
+        self._token = 0
+
+    async def _read(self) -> None:
+        async with self._log.follow([self.route]) as follower:
+            self._follower = follower
+            await self._open(follower)
+            values = await load_values(self._runtime, self._log, follower)
+            for value in values:
+                if value.token >= self._token and not self._applied.has(
+                    value.source, value.first_seq, value.first_seq
+                ):
+                    await self._deliver(value)
+            self._token = max(self._token, values.token)
+            self._applied.merge(follower.position)
+            follower.position.merge(self._applied)
+            self._working()
+            async for batch in follower:
+                try:
+                    if not await self._take(follower, batch):
+                        return
+                except FrameRejected as error:
+                    self._runtime.refusals.reject(error.reason, self.route.text)
+
+    async def _take(self, follower: Follower, batch: StoredBatch) -> bool:
+        """Apply a new batch. Return False if the values have to be loaded again."""
+        if batch.late or batch.missed:
+            self._drop(batch, "coalesced", batch.missed)
+            return False
+        if batch.token > self._token:
+            await check_token(self._log, follower, batch)
+            self._token = batch.token
+        if batch.schema_id == SNAPSHOT_SCHEMA:
+            part, _ = Part.of(batch)
+            ranges = ((source, *one) for source, seen in part.position.sources.items() for one in seen.ranges)
+            return part.index + 1 < part.count or all(self._applied.has(*one) for one in ranges)
+        if batch.token < self._token:
+            self._drop(batch, "late", batch.count)
+        else:
+            await self._deliver(batch, batch.seen)
+        self._applied.touch(batch.source).add(batch.first_seq, batch.last_seq)
+        return True

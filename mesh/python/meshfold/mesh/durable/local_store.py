@@ -1,0 +1,167 @@
+"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its readers, and operator state.
+
+They share one file, so that one transaction can change them all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+from meshfold.core.errors import StoreDamaged, StoreUnavailable
+
+__all__ = ("LocalStore", "Row", "Totals")
+
+T = TypeVar("T")
+
+_SETUP: Final = """
+PRAGMA page_size = 16384;
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = FULL;
+PRAGMA fullfsync = ON;
+PRAGMA secure_delete = OFF;
+PRAGMA journal_size_limit = 33554432;
+CREATE TABLE IF NOT EXISTS outbox (route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number));
+CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
+"""
+_INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
+
+
+class Row(NamedTuple):
+    """A sealed batch in the outbox of a route."""
+
+    route: str
+    number: int
+    at_ms: int
+    events: int
+    #: as `entry.pack` joins them
+    frames: bytes
+
+
+class Totals(NamedTuple):
+    """Some rows of an outbox: the highest number, and the sums."""
+
+    last: int = 0
+    events: int = 0
+    size_bytes: int = 0
+
+
+class LocalStore:
+    """Runs its calls in order, in a thread of its own. The file is created at the first one.
+
+    Every call raises `StoreUnavailable` if the disk is full or fails, and `StoreDamaged` if the file is damaged.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._thread = ThreadPoolExecutor(1, "meshfold-outbox")
+        self._db: sqlite3.Connection | None = None
+
+    def _call(self, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, self._run, work)
+
+    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        try:
+            if self._db is None:
+                self._path.touch(mode=0o600)
+                self._db = sqlite3.connect(self._path, isolation_level=None)
+                self._db.executescript(_SETUP)
+            return work(self._db)
+        except (sqlite3.Error, OSError) as error:
+            # Opening it again reads what is really on the disk.
+            self._disconnect()
+            code, path = getattr(error, "sqlite_errorcode", 0) & 0xFF, str(self._path)
+            if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+                fix = "restore it, or remove it and lose the events and positions in it"
+                raise StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=path, offset=0) from None
+            because = "full" if code == sqlite3.SQLITE_FULL else "unsure"
+            raise StoreUnavailable(
+                f"{path} cannot be used: {error}",
+                fix="make room, or check the disk",
+                path=path,
+                because=because,
+            ) from None
+
+    def _disconnect(self) -> None:
+        db, self._db = self._db, None
+        if db is not None:
+            db.close()
+
+    async def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> None:
+        """Write all or nothing. It is on the disk on return. A failed call may be repeated."""
+
+        def work(db: sqlite3.Connection) -> None:
+            if len(rows) == 1 and not notes:
+                db.execute(_INSERT, rows[0])
+                return
+            db.execute("BEGIN")
+            db.executemany(_INSERT, rows)
+            db.executemany("INSERT OR REPLACE INTO notes VALUES (?, ?)", notes.items())
+            db.execute("COMMIT")
+
+        await self._call(work)
+
+    async def note(self, key: str) -> bytes | None:
+        """Return a note, or None."""
+        found = await self._call(
+            lambda db: db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
+        )
+        return bytes(found[0][0]) if found else None
+
+    async def totals(self, route: str, after: int = 0) -> Totals:
+        """Sum up the rows of a route after a number."""
+        query = (
+            "SELECT max(number), sum(events), sum(length(frames)) FROM outbox WHERE route = ? AND number > ?"
+        )
+        (found,) = await self._call(lambda db: db.execute(query, (route, after)).fetchall())
+        return Totals(*(value or 0 for value in found))
+
+    async def rows(self, route: str, after: int, size_bytes: int) -> list[Row]:
+        """Return the rows after a number, in order, until they have this size."""
+
+        def work(db: sqlite3.Connection) -> list[Row]:
+            rows, left = list[Row](), size_bytes
+            cursor = db.execute(
+                "SELECT * FROM outbox WHERE route = ? AND number > ? ORDER BY number", (route, after)
+            )
+            while left > 0 and (found := cursor.fetchone()):
+                rows.append(Row(*found))
+                left -= len(rows[-1].frames)
+            cursor.close()
+            return rows
+
+        return await self._call(work)
+
+    async def evict(self, route: str, excess: Totals, before_ms: int) -> Totals:
+        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess. Return what was deleted."""
+
+        def work(db: sqlite3.Connection) -> Totals:
+            gone = Totals()
+            cursor = db.execute(
+                "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ? ORDER BY number",
+                (route, excess.last),
+            )
+            for number, at_ms, events, size in cursor:
+                if (
+                    at_ms >= before_ms
+                    and gone.events + events > excess.events
+                    and gone.size_bytes >= excess.size_bytes
+                ):
+                    break
+                gone = Totals(number, gone.events + events, gone.size_bytes + size)
+            cursor.close()
+            if gone.last:
+                db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
+            return gone
+
+        return await self._call(work)
+
+    async def close(self) -> None:
+        """Close the file after the calls that wait."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
+        self._thread.shutdown()

@@ -1,0 +1,277 @@
+"""`DurableLog`: stores and reads the batches of durable routes, without a graph and without local files."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Literal
+
+from meshfold.consensus import Token
+from meshfold.core import Route
+from meshfold.core.errors import MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout, WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.durable.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
+from meshfold.mesh.durable.entry_reader import RETRY_S, EntryReader
+from meshfold.mesh.durable.follower import Follower
+from meshfold.mesh.durable.jetstream import FULL, JetStream
+from meshfold.mesh.durable.messages import (
+    Acknowledge,
+    Anchor,
+    Declared,
+    Follow,
+    Following,
+    Retention,
+    RouteState,
+    Trim,
+    from_document,
+    to_document,
+)
+from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.proofs import ASK_S, Proofs
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.policy_sync import PolicySync
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security.stored import stored_address
+
+__all__ = ("DurableLog",)
+
+#: A larger batch is stored in chunks.
+INLINE_BYTES_MAX: Final = 640 * 1024
+#: The broker has this many seconds to acknowledge an entry, and the time that it takes at the assumed rate of the link. The rate is
+#: halved with each timeout.
+ACK_S: Final = 0.8
+ACK_S_MAX: Final = 120.0
+LINK_BYTES_PER_S: Final = 1024 * 1024
+TIMEOUTS_MAX: Final = 12
+#: The voters are asked for the generation at most once in this time, however many routes there are.
+GENERATION_MS: Final = 2_000
+
+
+class DurableLog:
+    """The durable routes of a mesh, as one node uses them. Call it in the node's event loop.
+
+    :param may_seal: whether a frame of a route may be sealed at a time, in ms
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        voters: VoterClient,
+        policy_sync: PolicySync,
+        may_seal: Callable[[Route[Any], int], bool],
+    ) -> None:
+        self._runtime = runtime
+        self._requester = requester
+        self._voters = voters
+        self._policy_sync = policy_sync
+        self._may_seal = may_seal
+        self.jetstream = JetStream(runtime)
+        self.proofs = Proofs(runtime, voters)
+        #: the last query `durable_declare` of each route, and its answer
+        self._declared: dict[str, tuple[dict[str, Any], Declared]] = {}
+        self._generation = "", -GENERATION_MS
+        self._asking = asyncio.Lock()
+        self._timeouts = 0
+
+    async def declare(
+        self, route: Route[Any], contract: str, retention: Retention, token: Token | None = None
+    ) -> Declared:
+        """Tell the voters that this node stores a route, and reserve its space. The last declared retention holds.
+
+        :raises GrantDenied: if this node holds no grant with OWN on the route
+        :raises ConfigError: if the server has no JetStream
+        :raises StoreUnavailable: if it does not have the space
+        :raises WiringError: if the route is stored with a contract or election that does not fit
+        :raises Fenced: if a writer has shown a newer token
+        :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
+        """
+        await self._runtime.wait_for_login()
+        if route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens):
+            await self._voters.ask("key_declare", {"route": route.address}, ASK_S)
+        query = {
+            "route": route.address,
+            "contract": contract,
+            "retention": to_document(retention),
+            "schema": route.schema.descriptor(),
+            "secrecy": route.secrecy,
+        }
+        return await self._declare(
+            query if token is None else query | {"token": str(token), "proof": token.proof}
+        )
+
+    async def _declare(self, query: dict[str, Any]) -> Declared:
+        try:
+            declared = from_document(await self._voters.ask("durable_declare", query, ASK_S), Declared)
+        except StoreUnavailable as error:
+            # An error of another node arrives without its fields.
+            error.fields |= {
+                "path": "jetstream",
+                "because": "full" if error.what.startswith(FULL) else "unsure",
+            }
+            raise
+        self._declared[query["route"]] = query, declared
+        self._generation = declared.generation, self._runtime.clock.mono_ms()
+        return declared
+
+    def _declaration(self, route: Route[Any]) -> tuple[dict[str, Any], Declared]:
+        if route.address not in self._declared:
+            raise WiringError(f"{route.text} is not declared", fix="call declare first", item=route.text)
+        return self._declared[route.address]
+
+    def stamp(self, route: Route[Any]) -> int | None:
+        """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
+        stamp = self._runtime.clock.stamp()
+        return stamp if self._may_seal(route, stamp >> 16) else None
+
+    def seal(
+        self, route: Route[Any], batch: Batch, stamp: int, envelope: Envelope, schema_id: bytes | None = None
+    ) -> list[bytes]:
+        """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
+
+        :raises TooLarge: if it has more than 64 MiB
+        """
+        fields: dict[str, Any] = {
+            "schema_id": schema_id or route.schema.id,
+            "first_seq": batch.first_seq,
+            "count": batch.count,
+            "meta": envelope.wrap(batch.meta),
+            "hlc": stamp,
+            "policy_epoch": self._runtime.policy_epoch,
+            "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
+            "secrecy": "none" if route.secrecy == "none" else "sealed",
+        }
+        sealer, address, payload = self._runtime.sealer, stored_address(route.addr), batch.payload
+        if len(fields["meta"]) + len(payload) <= INLINE_BYTES_MAX:
+            return [sealer.events(address, payload=payload, **fields).whole()]
+        frames = sealer.chunks(address, payload=payload, **fields)
+        if len(fields["meta"]) <= INLINE_BYTES_MAX:
+            frames.append(sealer.events(address, payload=b"", **fields))
+        return [frame.whole() for frame in frames]
+
+    async def store(
+        self, route: Route[Any], frames: Sequence[bytes], declared: Declared
+    ) -> tuple[int, bytes]:
+        """Try once to store frames as one entry. Return its number and digest.
+
+        :raises GrantDenied: if this node does not own the route any more
+        :raises MeshfoldError: as `JetStream.request`
+        """
+        runtime, data = self._runtime, pack(frames)
+        runtime.require(Action.OWN, route)
+        timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
+        subject, began = runtime.subjects.route("s", route.addr), runtime.loop.time()
+        try:
+            stored = await self.jetstream.store(subject, data, events_in(frames), declared, timeout_s)
+        except TransportTimeout:
+            if runtime.loop.time() - began >= ACK_S:
+                self._timeouts = min(self._timeouts + 1, TIMEOUTS_MAX)
+            raise
+        if runtime.loop.time() - began < ACK_S / 2:
+            self._timeouts = max(0, self._timeouts - 1)
+        return stored
+
+    async def append(
+        self, route: Route[Any], batch: Batch, *, origin: Origin | None = None, token: int = 0
+    ) -> int:
+        """Seal and store a batch. Return the number of its first entry when the broker has acknowledged all of it.
+
+        It tries until it is cancelled. No copy is kept: see `generation`. The payload section must not be empty.
+
+        :param origin: the producer of the events, if that is not this node
+        :param token: a fencing token for the readers
+        :raises StoreDamaged: once, if the broker has lost its stream; the next call writes to the new one
+        :raises StoreUnavailable: if the store is full
+        :raises GrantDenied: if this node does not own the route any more
+        :raises TooLarge: if the batch has more than 64 MiB
+        :raises WiringError: if the route was not declared, or the payload section is empty
+        """
+        query, declared = self._declaration(route)
+        if not batch.payload:
+            raise WiringError("a stored batch needs a payload section", item=route.text)
+        while (stamp := self.stamp(route)) is None:
+            self._runtime.require(Action.OWN, route)
+            await asyncio.sleep(RETRY_S)
+        entries, numbers = (
+            list(fill_entries(self.seal(route, batch, stamp, Envelope(token, origin)))),
+            list[int](),
+        )
+        while len(numbers) < len(entries):
+            try:
+                numbers.append((await self.store(route, entries[len(numbers)], declared))[0])
+            except StoreDamaged:
+                with contextlib.suppress(MeshfoldError):
+                    await self._declare(query)
+                raise
+            except MeshfoldError as error:
+                if not error.retryable or error.fields.get("because") in ("full", "closed"):
+                    raise
+                await asyncio.sleep(RETRY_S)
+        return numbers[0]
+
+    def entries(self, routes: Sequence[Route[Any]], position: Position | None = None) -> EntryReader:
+        """Return a reader of the entries of routes as they are stored: sealed, and not verified."""
+        start = position or Position()
+
+        async def create(inbox: str, after: Anchor) -> Following:
+            query = to_document(Follow([route.address for route in routes], inbox, after, start.since_ns))
+            following = from_document(await self._voters.ask("durable_follow", query, ASK_S), Following)
+            start.since_ns = following.since_ns
+            for writer in following.writers:
+                self.proofs.learn(writer)
+            return following
+
+        return EntryReader(self._runtime, self.jetstream, create, start.anchor)
+
+    def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
+        """Return a reader of the batches of up to 64 routes. It changes `position` as it reads; None is the first entry."""
+        start = position or Position()
+        return Follower(
+            self._runtime, self._policy_sync, self.proofs, self.entries(routes, start), routes, start
+        )
+
+    async def state(self, route: Route[Any]) -> RouteState | None:
+        """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
+        found = await self._voters.ask("durable_state", {"route": route.address}, ASK_S)
+        return from_document(found, RouteState) if found else None
+
+    async def generation(self, route: Route[Any]) -> str:
+        """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""
+        async with self._asking:
+            now_ms = self._runtime.clock.mono_ms()
+            if now_ms - self._generation[1] >= GENERATION_MS:
+                found = await self._voters.ask("durable_generation", {"route": route.address}, ASK_S)
+                self._generation = str(found["generation"]), now_ms
+            return self._generation[0]
+
+    async def trim(self, route: Route[Any], before_seq: int, generation: str | None = None) -> bool:
+        """Remove the entries of a route before a number. Return False, and remove none, if the broker has lost data.
+
+        :param generation: the one that the number is from; None takes that of the last declaration
+        :raises MeshfoldError: as `declare`
+        """
+        query, declared = self._declaration(route)
+        trim = Trim(route.address, before_seq, generation or declared.generation)
+        done = bool((await self._voters.ask("durable_trim", to_document(trim), ASK_S))["done"])
+        if not done:
+            await self._declare(query)
+        return done
+
+    async def acknowledge(
+        self,
+        route: Route[Any],
+        producer: bytes,
+        incarnation: bytes,
+        seq: int,
+        level: Literal["stored", "replicated"],
+    ) -> None:
+        """Tell a producer that its events up to a number have reached a level. Nothing happens if it is not a node.
+
+        :raises TransportTimeout: if it does not answer
+        """
+        identity = self._runtime.directory.lookup(producer)
+        if identity is not None:
+            query = to_document(Acknowledge(route.address, incarnation, seq, level))
+            await self._requester.ask(identity, "durable_acknowledge", query, ASK_S)

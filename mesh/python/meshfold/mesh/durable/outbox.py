@@ -1,0 +1,169 @@
+"""`Outbox`: the sealed batches of one route at their producer.
+
+A row is written to the disk, sent, and confirmed by a checkpoint. Only then may it be evicted. It stays as long as the route's
+retention and the outbox's size allow, so that a broker which loses data can be refilled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX, pack
+from meshfold.mesh.durable.local_store import LocalStore, Row, Totals
+from meshfold.mesh.durable.messages import Declared, Retention
+
+__all__ = ("Outbox", "Receipt")
+
+#: Bytes of unsent rows that are also kept in memory.
+RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
+#: Receipts that are saved. After a restart the rows of the others are sent again.
+RECEIPTS_SAVED_MAX: Final = 4096
+
+
+class Receipt(NamedTuple):
+    """An entry that the broker has acknowledged. With it, all rows up to `number` are sent."""
+
+    number: int
+    seq: int
+    digest: bytes
+
+
+class _Progress(msgspec.Struct):
+    declared: Declared | None = None
+    confirmed: int = 0
+    receipts: list[Receipt] = []
+
+
+class Outbox:
+    """The rows of a route, numbered from 1 over all runs of the node. Calls raise as those of `LocalStore`.
+
+    :param send_early: send rows while they are being written, and not after that
+    """
+
+    def __init__(self, store: LocalStore, route: str, limit_bytes: int, *, send_early: bool) -> None:
+        self._store = store
+        self._route = route
+        self.limit_bytes = limit_bytes
+        self._send_early = send_early
+        self.is_open = False
+        #: the last row that was added, is on the disk, and was confirmed
+        self.last = self.written = self.confirmed = 0
+        self.receipts: deque[Receipt] = deque()
+        #: the generation of the stream that has the confirmed rows
+        self.declared: Declared | None = None
+        self.events = self.size_bytes = 0
+        self._recent: deque[Row] = deque()
+        self._recent_bytes = 0
+        self._saved = b""
+        self._changed = asyncio.Event()
+
+    async def open(self) -> None:
+        """Continue where the last run stopped."""
+        self._saved = await self._store.note(f"outbox/{self._route}") or msgspec.msgpack.encode(_Progress())
+        progress = msgspec.msgpack.decode(self._saved, type=_Progress)
+        self.declared, self.confirmed, self.receipts = (
+            progress.declared,
+            progress.confirmed,
+            deque(progress.receipts),
+        )
+        last, self.events, self.size_bytes = await self._store.totals(self._route)
+        self.last = self.written = max(last, self.sent)
+        self.is_open = True
+        self.notify()
+
+    async def save(self) -> None:
+        """Save how far the rows were sent. Without it they are only sent once more."""
+        receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
+        progress = msgspec.msgpack.encode(_Progress(self.declared, self.confirmed, receipts))
+        if progress != self._saved:
+            await self._store.write((), {f"outbox/{self._route}": progress})
+            self._saved = progress
+
+    @property
+    def sent(self) -> int:
+        """The last row that the broker has acknowledged."""
+        return self.receipts[-1].number if self.receipts else self.confirmed
+
+    @property
+    def sendable(self) -> int:
+        """The last row that may be sent."""
+        return self.last if self._send_early and self._is_recent(self.sent + 1) else self.written
+
+    def _is_recent(self, number: int) -> bool:
+        return bool(self._recent) and self._recent[0].number <= number
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it takes no more events."""
+        return self.size_bytes >= self.limit_bytes
+
+    def notify(self) -> None:
+        """Let `until` check again."""
+        self._changed.set()
+        self._changed.clear()
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Return when a condition is true."""
+        while not condition():
+            await self._changed.wait()
+
+    def add(self, frames: list[bytes], events: int, at_ms: int) -> Row:
+        """Number a batch. The caller writes the row, and then sets `written`."""
+        self.last += 1
+        row = Row(self._route, self.last, at_ms, events, pack(frames))
+        self.events += events
+        self.size_bytes += len(row.frames)
+        self._recent.append(row)
+        self._recent_bytes += len(row.frames)
+        self._drop_recent()
+        self.notify()
+        return row
+
+    def acknowledged(self, receipts: list[Receipt]) -> None:
+        """Add the receipts of the next rows."""
+        self.receipts.extend(receipts)
+        self._drop_recent()
+        self.notify()
+
+    def _drop_recent(self) -> None:
+        while self._recent and (self._recent_bytes > RECENT_BYTES_MAX or self._recent[0].number <= self.sent):
+            self._recent_bytes -= len(self._recent.popleft().frames)
+
+    async def read(self, after: int, last: int) -> list[Row]:
+        """Return the next rows after a number, up to `last`: at least enough for an entry."""
+        source = (
+            self._recent
+            if self._is_recent(after + 1)
+            else await self._store.rows(self._route, after, ENTRY_BYTES_MAX)
+        )
+        rows, size = list[Row](), 0
+        for row in source:
+            if row.number > last or size >= ENTRY_BYTES_MAX:
+                break
+            if row.number > after:
+                rows.append(row)
+                size += len(row.frames)
+        return rows
+
+    async def evict(self, retention: Retention, now_ms: int) -> None:
+        """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones."""
+        size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
+        excess = Totals(
+            self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
+        )
+        before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
+        self._evicted(await self._store.evict(self._route, excess, before_ms))
+
+    async def evict_up_to(self, number: int) -> None:
+        """Delete rows that a confirmed snapshot replaces."""
+        self._evicted(await self._store.evict(self._route, Totals(number, 0, self.size_bytes), 0))
+
+    def _evicted(self, gone: Totals) -> None:
+        self.events -= gone.events
+        self.size_bytes -= gone.size_bytes
+        self.notify()

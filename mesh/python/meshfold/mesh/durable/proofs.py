@@ -1,0 +1,121 @@
+"""`Proofs`: decides whether the writer of a stored entry was entitled to store it.
+
+It was if it owns the route now, or if a voter's checkpoint names the entry. A voter finds the checkpoint and checks its signature,
+because the voters know who was a voter when.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections import OrderedDict
+from typing import Final
+
+from meshfold.core import Address
+from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.durable.entry_reader import Delivery
+from meshfold.mesh.durable.messages import Proof, Prove, Writer, from_document, to_document
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Grant, Identity
+from meshfold.security.stored import StoreCheckpoint
+
+__all__ = ("ASK_S", "Proofs", "learn_writer")
+
+#: Timeout of a query to a voter, in seconds.
+ASK_S: Final = 5.0
+#: Seconds between two queries for a checkpoint that is not there yet.
+PENDING_S: Final = 0.25
+WRITERS_MAX: Final = 4096
+CHECKPOINTS_MAX: Final = 256
+
+
+def learn_writer(runtime: Runtime, writer: Writer) -> Identity:
+    """Add the grants of a writer that the voters have recorded, and return its identity, which may have expired."""
+    for raw in writer.grants:
+        with contextlib.suppress(FrameRejected):
+            runtime.book.add(Grant.parse(raw), runtime.clock.now_ms())
+    with contextlib.suppress(FrameRejected):
+        return runtime.directory.admit(writer.identity)
+    return Identity.parse(writer.identity)
+
+
+class Proofs:
+    """The writers that this node knows, and the last checkpoint that it needed of each."""
+
+    def __init__(self, runtime: Runtime, voters: VoterClient) -> None:
+        self._runtime = runtime
+        self._voters = voters
+        self._writers: OrderedDict[bytes, Identity] = OrderedDict()
+        self._checkpoints: OrderedDict[tuple[str, bytes], StoreCheckpoint] = OrderedDict()
+
+    def learn(self, writer: Writer) -> None:
+        """Remember a writer that a voter named."""
+        identity = learn_writer(self._runtime, writer)
+        self._writers[identity.tag] = identity
+        if len(self._writers) > WRITERS_MAX:
+            self._writers.popitem(last=False)
+
+    async def search(self, address: Address, writer: bytes, seq: int) -> Proof:
+        """Ask the voters for the checkpoint of an entry. Raises as `VoterClient.ask`."""
+        proof = Proof("more", after=seq)
+        while proof.result == "more":
+            query = to_document(Prove(address.text, writer, seq, proof.after))
+            proof = from_document(await self._voters.ask("durable_prove", query, ASK_S), Proof)
+        if proof.writer is not None:
+            self.learn(proof.writer)
+        return proof
+
+    async def checkpoint(self, address: Address, writer: bytes, entry: Delivery) -> StoreCheckpoint | None:
+        """Return the checkpoint that names an entry, or None if there will be none. Waits for the voters.
+
+        :raises GrantDenied: if this node may not read the route
+        """
+        return await self._checkpoint(address, writer, entry, unless_owner=False)
+
+    async def writer(self, address: Address, tag: bytes, entry: Delivery) -> Identity:
+        """Return the identity of the node that an entry names as its writer. Waits for the voters if it needs them.
+
+        :raises FrameRejected: with reason `role` if that node was not entitled to store it
+        :raises GrantDenied: if this node may not read the route
+        """
+        if not self._owns(address, tag):
+            found = await self._checkpoint(address, tag, entry, unless_owner=True)
+            if found is None and not self._owns(address, tag):
+                raise FrameRejected(
+                    "role", f"{tag.hex()} did not own {address.short} when the entry was stored"
+                )
+        return self._writers[tag]
+
+    def _owns(self, address: Address, tag: bytes) -> bool:
+        if tag not in self._writers and (known := self._runtime.directory.lookup(tag)) is not None:
+            self._writers[tag] = known
+        return tag in self._writers and self._runtime.book.decide(tag, Action.OWN, address).allowed
+
+    async def _checkpoint(
+        self, address: Address, tag: bytes, entry: Delivery, *, unless_owner: bool
+    ) -> StoreCheckpoint | None:
+        digest, known = hashlib.sha256(entry.data).digest(), self._checkpoints.get((address.text, tag))
+        if known is not None and digest in known.digests and tag in self._writers:
+            return known
+        while (proof := await self._try_search(address, tag, entry.seq)).result == "pending":
+            if unless_owner and self._owns(address, tag):
+                return None
+            await asyncio.sleep(PENDING_S)
+        if proof.result != "found":
+            return None
+        found = self._checkpoints[address.text, tag] = StoreCheckpoint.parse(proof.checkpoint)
+        if len(self._checkpoints) > CHECKPOINTS_MAX:
+            self._checkpoints.popitem(last=False)
+        return found if digest in found.digests else None
+
+    async def _try_search(self, address: Address, tag: bytes, seq: int) -> Proof:
+        try:
+            return await self.search(address, tag, seq)
+        except MeshfoldError as error:
+            # A forged answer says nothing about the entry.
+            if error.retryable or isinstance(error, FrameRejected):
+                return Proof("pending")
+            raise

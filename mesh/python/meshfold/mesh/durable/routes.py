@@ -1,0 +1,124 @@
+"""`DurableRoutes`: creates and closes the durable bridges of a node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold.core import Address, Route
+from meshfold.core.errors import WiringError
+from meshfold.core.model.policy import FlowPolicy
+from meshfold.core.model.registry import Action
+from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.durable.committer import Committer
+from meshfold.mesh.durable.history import HistoryRead
+from meshfold.mesh.durable.incoming import DurableRead
+from meshfold.mesh.durable.latest import LatestRead
+from meshfold.mesh.durable.local_store import LocalStore
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.messages import Acknowledge, from_document
+from meshfold.mesh.durable.options import ReadOptions, ShareOptions
+from meshfold.mesh.durable.outgoing import DurableShare
+from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
+
+__all__ = ("DurableRoutes",)
+
+FILE: Final = "durable.db"
+#: Live readers never hold a durable route up.
+LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
+
+
+class DurableRoutes:
+    """The durable routes of one node. It is created when the first one is used."""
+
+    def __init__(self, runtime: Runtime, handlers: Handlers, bridges: Bridges, log: DurableLog) -> None:
+        self._runtime = runtime
+        self._bridges = bridges
+        self.log = log
+        self._committer = Committer(runtime, LocalStore(runtime.store.restart_state.folder / FILE))
+        self._shares: dict[str, DurableShare] = {}
+        self._reads: dict[str, DurableRead] = {}
+        handlers.answers("durable_acknowledge", self._acknowledge)
+
+    def share(
+        self,
+        route: Route[Any],
+        options: ShareOptions,
+        flow: FlowPolicy | None,
+        live: Callable[[FlowPolicy], Bridge],
+    ) -> Bridge:
+        """Share a route, or return its open bridge. See `Node.share`.
+
+        :param live: checks the grant, and shares the route with live readers
+        """
+        known = self._shares.get(route.address)
+        if known is not None and known.state != "closed":
+            if known.options != options:
+                raise _in_use(route, "shared")
+            return known
+        self._require_folder(route)
+        overflow = (flow and flow.overflow) or "reject"
+        if overflow not in ("block", "reject") or (flow is not None and flow.backpressure == "isolate"):
+            raise WiringError(
+                "a durable route drops no events", fix="use the overflow block or reject", item=route.text
+            )
+        policy = FlowPolicy("propagate", None, "none", "queued", overflow)
+        bridge = DurableShare(
+            self._runtime, self.log, self._committer, route, options, policy, live(LIVE_FLOW)
+        )
+        self._shares[route.address] = bridge
+        return bridge
+
+    def read(self, route: Route[Any], options: ReadOptions) -> Bridge:
+        """Read a route from the store, or return its open bridge. See `Node.read`."""
+        runtime = self._runtime
+        known, live = self._reads.get(route.address), self._bridges.incoming.get(route.address)
+        if known is not None and known.state != "closed":
+            if known.options != options:
+                raise _in_use(route, "read")
+            return known
+        if live is not None and live.state != "closed":
+            raise _in_use(route, "read")
+        runtime.require(Action.META_READ, route)
+        if options.name is not None:
+            self._require_folder(route)
+        bridge = self._bridges.stored[route.address] = self._reads[route.address] = (
+            LatestRead(runtime, self.log, route, options)
+            if options.contract == "latest"
+            else HistoryRead(runtime, self.log, self._committer, route, options)
+        )
+        bridge.start()
+        return bridge
+
+    def _require_folder(self, route: Route[Any]) -> None:
+        if self._runtime.start_record is None:
+            raise WiringError(
+                f"{route.text} needs the folder of {self._runtime.name}, which this process does not own",
+                fix="open a node with a name of its own",
+                item=route.text,
+            )
+
+    async def _acknowledge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        query = from_document(args, Acknowledge)
+        # A reader of metadata does not have the events. A link may carry them without opening them.
+        action = Action.PAYLOAD_OPEN if query.level == "stored" else Action.META_READ
+        allowed = self._runtime.book.decide(sender.tag, action, Address.parse(query.route)).allowed
+        if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
+            self._shares[query.route].acknowledged(query.level, query.seq)
+        return {}
+
+    async def close(self) -> None:
+        """Close the readers, then store what they caused, then close the file."""
+        for bridges in (self._reads, self._shares):
+            await asyncio.gather(*(bridge.close() for bridge in bridges.values()))
+        await self._committer.close()
+
+
+def _in_use(route: Route[Any], how: str) -> WiringError:
+    return WiringError(
+        f"{route.text} is {how} already, with other options", fix="close that bridge first", item=route.text
+    )

@@ -1,0 +1,191 @@
+"""`Sender`: brings the rows of an outbox to the broker, and keeps them there.
+
+One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.errors import FrameRejected, MeshfoldError, StoreDamaged
+from meshfold.mesh.durable.entry import fill_entries, unpack
+from meshfold.mesh.durable.entry_reader import RETRY_S
+from meshfold.mesh.durable.local_store import Row
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.messages import Declared
+from meshfold.mesh.durable.outbox import Outbox, Receipt
+from meshfold.mesh.durable.position import Position
+from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold.security.stored import StoreCheckpoint
+
+__all__ = ("Sender",)
+
+#: Seconds for which the voters are asked whether the stream is intact. After that, sending goes on without them.
+VERIFY_S: Final = 3.0
+#: Seconds before the next attempt after a refusal.
+REFUSED_S: Final = 1.0
+#: A refill compares the entries from this long before the oldest row. With a clock that is further off, some are stored twice.
+CLOCK_SLACK_MS: Final = 3_600_000
+
+
+class Sender:
+    """Sends one outbox.
+
+    :param declare: asks the voters, who check the stream before they answer
+    """
+
+    def __init__(
+        self,
+        log: DurableLog,
+        route: Route[Any],
+        writer: bytes,
+        outbox: Outbox,
+        declare: Callable[[], Awaitable[Declared]],
+    ) -> None:
+        self._log = log
+        self._route = route
+        self._writer = writer
+        self._outbox = outbox
+        self._declare = declare
+        #: `JetStream.outages` when the stream was verified; None if that is due
+        self._verified: int | None = None
+        #: whether the voters have answered since then
+        self._answered = False
+        #: whether the unconfirmed rows have to be sent again, and whether the stream is known to have lost data
+        self._unconfirmed = self._damaged = False
+        #: why the last attempt failed
+        self.error: MeshfoldError | None = None
+        self.started = False
+        self.entries = 0
+        #: events that were stored again because the broker had lost them
+        self.refilled = 0
+
+    def verify_soon(self) -> None:
+        """Declare the route again before the next entry."""
+        self._verified = None
+        self._outbox.notify()
+
+    def _must_verify(self) -> bool:
+        return self._verified != self._log.jetstream.outages
+
+    async def run(self) -> None:
+        """Send until cancelled."""
+        outbox = self._outbox
+        while True:
+            await outbox.until(lambda: self._must_verify() or outbox.sent < outbox.sendable)
+            try:
+                await (self._verify() if self._must_verify() else self._send())
+                self.error, self.started = None, True
+            except MeshfoldError as error:
+                new_stream = isinstance(error, StoreDamaged) and error.fields.get("path") == "jetstream"
+                self._damaged |= new_stream
+                self.error = None if new_stream else error
+                if not error.retryable:
+                    self._verified = None
+                outbox.notify()
+                passes = new_stream or (error.retryable and error.fields.get("because") != "full")
+                await asyncio.sleep(RETRY_S if passes else REFUSED_S)
+            outbox.notify()
+
+    async def _verify(self) -> None:
+        outbox, outages = self._outbox, self._log.jetstream.outages
+        needs_voters = outbox.declared is None or self._damaged
+        try:
+            async with asyncio.timeout(None if needs_voters else VERIFY_S):
+                declared = await self._declare()
+        except (TimeoutError, *TRANSIENT):
+            if needs_voters:
+                raise
+            self._verified, self._answered = outages, False
+            return
+        if outbox.declared is not None and declared.generation != outbox.declared.generation:
+            self._damaged = self._unconfirmed = True
+            await self._refill(declared)
+        if self._unconfirmed:
+            outbox.receipts.clear()
+        outbox.declared, self._verified, self._answered = declared, outages, True
+        self._unconfirmed = self._damaged = False
+
+    async def _send(self) -> None:
+        outbox = self._outbox
+        assert outbox.declared is not None
+        sent, last = outbox.sent, outbox.sendable
+        rows = await outbox.read(sent, last)
+        if not rows:
+            # An earlier run sent them, and ended before they were on the disk.
+            outbox.acknowledged([Receipt(last, 0, b"")])
+            return
+        *parts, end = await self._store(rows, outbox.declared)
+        outbox.acknowledged([*(Receipt(sent, *one) for one in parts), Receipt(rows[-1].number, *end)])
+
+    async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
+        entries = fill_entries(frame for row in rows for frame in unpack(row.frames))
+        stored = [await self._log.store(self._route, frames, declared) for frames in entries]
+        self.entries += len(stored)
+        return stored
+
+    async def _refill(self, declared: Declared) -> None:
+        """Store the confirmed rows that the stream does not have. They then need a checkpoint again."""
+        outbox, after = self._outbox, 0
+        await outbox.until(lambda: outbox.written >= outbox.confirmed)
+        missing, first = await self._missing(), None
+        receipts: list[Receipt] = []
+        while missing and (rows := await outbox.read(after, outbox.confirmed)):
+            lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
+            if lost:
+                first = first or lost[0].number
+                receipts += [Receipt(lost[0].number - 1, *one) for one in await self._store(lost, declared)]
+                self.refilled += sum(row.events for row in lost)
+            after = rows[-1].number
+        if first is not None:
+            outbox.receipts.clear()
+            outbox.receipts.extend((*receipts[:-1], receipts[-1]._replace(number=outbox.confirmed)))
+            outbox.confirmed, self._unconfirmed = first - 1, False
+
+    async def _missing(self) -> set[int]:
+        """Return the hashes of the confirmed frames that are not in the stream."""
+        outbox, missing, after, oldest_ms = self._outbox, set[int](), 0, 0
+        while rows := await outbox.read(after, outbox.confirmed):
+            missing.update(hash(frame) for row in rows for frame in unpack(row.frames))
+            after, oldest_ms = rows[-1].number, oldest_ms or rows[0].at_ms
+        reader = self._log.entries(
+            [self._route], Position(since_ns=max(0, oldest_ms - CLOCK_SLACK_MS) * 10**6)
+        )
+        try:
+            while missing and not reader.caught_up:
+                if (entry := await reader.poll()) is not None:
+                    with contextlib.suppress(FrameRejected):
+                        missing.difference_update(map(hash, unpack(entry.data)))
+        finally:
+            await reader.close()
+        return missing
+
+    async def confirm(self) -> None:
+        """Look for checkpoints of the rows that were sent, and for a new generation. Raises as `VoterClient.ask`."""
+        outbox, receipts = self._outbox, self._outbox.receipts
+        if outbox.declared is None or self._must_verify():
+            outbox.notify()
+            return
+        if await self._log.generation(self._route) != outbox.declared.generation or not self._answered:
+            self.verify_soon()
+        while receipts and not self._must_verify():
+            oldest = receipts[0]
+            proof = await self._log.proofs.search(self._route.addr, self._writer, oldest.seq)
+            if self._must_verify() or not receipts or receipts[0] is not oldest or proof.result == "pending":
+                break
+            digests = (
+                StoreCheckpoint.parse(proof.checkpoint).digests
+                if proof.result == "found"
+                else frozenset[bytes]()
+            )
+            expired_seq = proof.after if proof.result == "expired" else 0
+            while receipts and (receipts[0].digest in digests or receipts[0].seq <= expired_seq):
+                outbox.confirmed = receipts.popleft().number
+            if receipts and receipts[0] is oldest:
+                self._unconfirmed = True
+                self.verify_soon()
+        outbox.notify()

@@ -1,0 +1,135 @@
+"""`Snapshots`: the owner of a `latest` route replaces its stored entries by their result.
+
+A snapshot is made from the store, not from the graph. So it has the values of earlier runs and of other owners, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.errors import FrameRejected, TooLarge
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, Sections
+from meshfold.mesh.durable.entry_reader import RETRY_S
+from meshfold.mesh.durable.follower import Follower, StoredBatch
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.outbox import Outbox
+from meshfold.mesh.durable.values import FENCE, Values
+from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("Snapshots", "check_token", "load_values")
+
+#: A snapshot is due when the entries after the last one are as large as it, and at least this large.
+GROWTH_BYTES_MIN: Final = 64 * 1024
+
+
+async def check_token(log: DurableLog, follower: Follower, batch: StoredBatch) -> None:
+    """Return if a writer has shown the token of a batch, or a higher one, to the voters. Waits for them.
+
+    :raises FrameRejected: with reason `fence` if none has: an invented token must not lock the leader out
+    """
+    state = follower.entries.following.routes.get(batch.route.address)
+    while state is None or batch.token > state.token:
+        try:
+            state = await log.state(batch.route)
+        except TRANSIENT:
+            await asyncio.sleep(RETRY_S)
+            continue
+        if state is None or batch.token > state.token:
+            raise FrameRejected("fence", f"nobody has won the token {batch.token}")
+
+
+async def load_values(runtime: Runtime, log: DurableLog, follower: Follower) -> Values:
+    """Read what is stored of a route. Raises as `Follower.next`."""
+    values = Values(follower.position)
+    async for batch in follower.backlog():
+        try:
+            if batch.token > values.token:
+                await check_token(log, follower, batch)
+            values.apply(batch)
+        except FrameRejected as error:
+            runtime.refusals.reject(error.reason, batch.route.text)
+    return values
+
+
+class Snapshots:
+    """Writes the snapshots of one route: at the start, after a key rotation, and as its entries grow.
+
+    :param add: queues frames in the outbox
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        log: DurableLog,
+        route: Route[Any],
+        outbox: Outbox,
+        envelope: Envelope,
+        add: Callable[[list[bytes]], None],
+    ) -> None:
+        self._runtime = runtime
+        self._log = log
+        self._route = route
+        self._outbox = outbox
+        self._token = envelope.token
+        self._add = add
+        #: size and key epochs of the last snapshot
+        self._size_bytes = 0
+        self._epochs: tuple[int, ...] = ()
+
+    async def write_if_due(self) -> None:
+        """Write a snapshot. When a checkpoint confirms it, remove what it replaces from the store and the outbox.
+
+        :raises TooLarge: if the values need more than an eighth of the route's size
+        :raises MeshfoldError: as `Follower.next` and `DurableLog.trim`
+        """
+        runtime, outbox = self._runtime, self._outbox
+        epochs = runtime.keyring.epochs.vector(self._route.addr.tokens, runtime.clock.now_ms())
+        grown = outbox.size_bytes - self._size_bytes >= max(self._size_bytes, GROWTH_BYTES_MIN)
+        if epochs == self._epochs and not grown:
+            return
+        if self._token and not self._epochs:
+            await self._queue([FENCE], self._token)
+        # The snapshot has the rows up to here, because they are in the store when it is read.
+        replaced, declared = await self._confirmed(), outbox.declared
+        assert declared is not None
+        async with self._log.follow([self._route]) as follower:
+            values = await load_values(runtime, self._log, follower)
+        if follower.position.anchor.seq:
+            self._size_bytes = await self._queue(values.snapshot(), values.token)
+            await self._confirmed()
+            if not await self._log.trim(self._route, follower.position.anchor.seq + 1, declared.generation):
+                return
+            await outbox.evict_up_to(replaced)
+        self._epochs = epochs
+
+    async def _confirmed(self) -> int:
+        last = self._outbox.last
+        await self._outbox.until(lambda: min(self._outbox.confirmed, self._outbox.written) >= last)
+        return last
+
+    async def _queue(self, parts: list[Sections], token: int) -> int:
+        """Seal and queue the parts of a snapshot. Return their size."""
+        while (stamp := self._log.stamp(self._route)) is None:  # noqa: ASYNC110 - until the keys are here
+            await asyncio.sleep(RETRY_S)
+        sealed = [
+            self._log.seal(self._route, part, stamp, Envelope(token), SNAPSHOT_SCHEMA) for part in parts
+        ]
+        size_bytes, limit = (
+            sum(len(frame) + 4 for frames in sealed for frame in frames),
+            self._outbox.limit_bytes // 2,
+        )
+        if size_bytes > limit:
+            raise TooLarge(
+                f"the values of {self._route.text} have {size_bytes} bytes",
+                fix=f"share it with keep_bytes above {8 * size_bytes}",
+                size_bytes=size_bytes,
+                limit_bytes=limit,
+                item=self._route.text,
+            )
+        for frames in sealed:
+            self._add(frames)
+        return size_bytes

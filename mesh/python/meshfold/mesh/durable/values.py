@@ -1,0 +1,164 @@
+"""`Values`: the newest event of every key of a route, from its stored batches and snapshots.
+
+The later entry wins. Once an entry has a fencing token, later entries with a lower one do not count. A snapshot has the position
+up to which it was made, so it never replaces a value that it did not know of, whenever it arrives.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from typing import Annotated, Final
+
+import msgspec
+from meshfold._native import newest_in_batch
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
+from meshfold.mesh.durable.follower import StoredBatch
+from meshfold.mesh.durable.position import Position
+
+__all__ = ("FENCE", "Part", "Values")
+
+#: Bytes of values in one part of a snapshot, each counted with `ROW_BYTES` more.
+PART_BYTES: Final = 384 * 1024
+ROW_BYTES: Final = 48
+
+_Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+
+
+class _Row(msgspec.Struct, array_like=True):
+    key: str | None
+    producer: _Tag
+    incarnation: _Tag
+    seq: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
+    schema_id: _Tag
+    meta: bytes
+
+
+class Part(msgspec.Struct, array_like=True):
+    """The metadata section of a snapshot's frame. Its payload section is the list of the rows' payloads."""
+
+    snapshot: bytes
+    index: int
+    count: int
+    position: Position
+    rows: list[_Row]
+
+    @classmethod
+    def of(cls, batch: StoredBatch) -> tuple[Part, list[bytes] | list[None]]:
+        """Return the part in a batch, and its payloads.
+
+        :raises FrameRejected: with reason `snapshot` if it is malformed
+        """
+        try:
+            part = msgspec.msgpack.decode(batch.meta, type=cls)
+            if batch.payload is None:
+                return part, [None] * len(part.rows)
+            payloads = msgspec.msgpack.decode(batch.payload, type=list[bytes])
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise FrameRejected("snapshot", str(error)) from None
+        if len(payloads) != len(part.rows):
+            raise FrameRejected("snapshot", "rows without payloads")
+        return part, payloads
+
+
+#: A snapshot without parts. It has no values, and only shows the token of a new leader.
+FENCE: Final = Sections(
+    1, 1, msgspec.msgpack.encode(Part(b"", 0, 0, Position(), [])), msgspec.msgpack.encode([])
+)
+
+
+class Values:
+    """A table that batches are applied to in the order of the stream.
+
+    :param position: that of the follower; a complete snapshot adds its own to it
+    """
+
+    def __init__(self, position: Position) -> None:
+        self._position = position
+        #: for each key the newest event of each incarnation, as a batch of its own; the last one wins
+        self._keys: dict[str | None, list[StoredBatch]] = {}
+        self._parts: dict[bytes, set[int]] = {}
+        #: the highest fencing token
+        self.token = 0
+
+    def __iter__(self) -> Iterator[StoredBatch]:
+        return (found[-1] for found in self._keys.values() if found)
+
+    def apply(self, batch: StoredBatch) -> None:
+        """Apply a batch.
+
+        :raises FrameRejected: with reason `batch` or `snapshot` if it is malformed
+        """
+        if batch.schema_id == SNAPSHOT_SCHEMA:
+            self._apply_part(batch)
+        elif batch.token >= self.token:
+            self._apply_events(batch)
+        self.token = max(self.token, batch.token)
+
+    def _apply_events(self, batch: StoredBatch) -> None:
+        rows = newest_in_batch(
+            batch.meta, batch.payload, batch.route.addr.tag, batch.producer, batch.incarnation
+        )
+        if rows is None:
+            raise FrameRejected("batch", "the frame has no valid batch")
+        ids = batch.producer, batch.incarnation
+        for key, (seq, meta, payload) in rows:
+            known = self._keys.pop(key, [])
+            others = [one for one in known if (one.producer, one.incarnation) != ids]
+            value = _value(batch, _Row(key, *ids, seq, batch.schema_id, meta), batch.payload and payload)
+            if not batch.late:
+                known = [*others, value]
+            elif len(others) == len(known):
+                known = [value, *known]
+            else:
+                known = [
+                    value if one.source == value.source and one.first_seq < seq else one for one in known
+                ]
+            self._keys[key] = known
+
+    def _apply_part(self, batch: StoredBatch) -> None:
+        part, payloads = Part.of(batch)
+
+        def is_included(one: StoredBatch) -> bool:
+            return part.position.has(one.source, one.first_seq, one.first_seq)
+
+        if part.count and batch.token > self.token:
+            # What the snapshot does not include was stored after the token had risen.
+            self._keys = {key: list(filter(is_included, known)) for key, known in self._keys.items()}
+        for row, payload in zip(part.rows, payloads, strict=True):
+            newer = [one for one in self._keys.get(row.key, ()) if not is_included(one)]
+            self._keys[row.key] = [_value(batch, row, payload), *newer]
+        parts = self._parts.setdefault(part.snapshot, set())
+        parts.add(part.index)
+        if len(parts) == part.count:
+            self._position.merge(part.position)
+
+    def snapshot(self) -> list[Sections]:
+        """Return the table as the parts of a snapshot."""
+        groups, size, name = [list[tuple[_Row, bytes]]()], 0, os.urandom(8)
+        for key, known in self._keys.items():
+            for one in known[-1:]:
+                more = ROW_BYTES + len(key or "") + len(one.meta) + len(one.payload or b"")
+                if size and size + more > PART_BYTES:
+                    groups, size = [*groups, []], 0
+                row = _Row(key, one.producer, one.incarnation, one.first_seq, one.schema_id, one.meta)
+                groups[-1].append((row, one.payload or b""))
+                size += more
+        encode = msgspec.msgpack.encode
+        return [
+            Sections(
+                index + 1,
+                1,
+                encode(Part(name, index, len(groups), self._position, [row for row, _ in group])),
+                encode([payload for _, payload in group]),
+            )
+            for index, group in enumerate(groups)
+        ]
+
+
+def _value(batch: StoredBatch, row: _Row, payload: bytes | None) -> StoredBatch:
+    ids = batch.sender, row.producer, row.incarnation
+    return StoredBatch(
+        batch.seq, batch.route, *ids, row.seq, 1, row.schema_id, row.meta, payload, batch.token
+    )

@@ -1,0 +1,344 @@
+"""Answers the queries about durable routes. Any voter creates consumers; the leader does everything else."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from typing import Any, Final
+
+import msgspec
+from meshfold.consensus import Token
+from meshfold.core import Address
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import Fenced, FrameRejected, TooLarge, WiringError, WouldBlock
+from meshfold.core.model.registry import Action
+from meshfold.mesh.durable.entry import LABEL_HEADER, Label
+from meshfold.mesh.durable.messages import (
+    Declare,
+    Follow,
+    Following,
+    Proof,
+    Prove,
+    RouteState,
+    Trim,
+    Writer,
+    from_document,
+    to_document,
+)
+from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.runtime.authorization import grants_about, require_action, require_admin
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
+from meshfold.mesh.voter.store.keeper import StreamKeeper
+from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.stream import Stream
+from meshfold.mesh.voter.store.usage import Usage
+from meshfold.mesh.voter.voter_log import VoterLog
+from meshfold.security import Identity
+from meshfold.security.capability import matches
+from meshfold.security.leadership import check_leadership
+from meshfold.security.stored import StoreCheckpoint
+
+__all__ = ("StoreHandlers",)
+
+#: Durable routes of a mesh, those that one node may add, and the writers of one.
+ROUTES_MAX: Final = 4096
+ROUTES_EACH_MAX: Final = 1024
+WRITERS_MAX: Final = 4096
+#: A larger description of a schema is recorded by its name only.
+SCHEMA_BYTES_MAX: Final = 4096
+#: Grants that are recorded of a writer, and writers that a new reader is told at once.
+GRANTS_MAX: Final = 4
+WRITERS_TOLD_MAX: Final = 16
+#: Consumers that one voter keeps for one node.
+CONSUMERS_EACH_MAX: Final = 1024
+#: Messages that one search for a checkpoint reads.
+SEARCH_MAX: Final = 32
+
+
+class StoreHandlers:
+    """The durable routes at one voter."""
+
+    def __init__(self, runtime: Runtime, handlers: Handlers, log: VoterLog) -> None:
+        self._runtime = runtime
+        self._catalog = Catalog(log)
+        self._stream = Stream(runtime)
+        self._keeper = StreamKeeper(runtime, self._catalog, self._stream)
+        self._consumers: dict[bytes, set[str]] = {}
+        self._job: asyncio.Task[None] | None = None
+        handlers.answers("durable_declare", self.declare)
+        handlers.answers("durable_follow", self.follow)
+        handlers.answers("durable_prove", self.prove)
+        handlers.answers("durable_state", self.state)
+        handlers.answers("durable_generation", self.generation)
+        handlers.answers("durable_trim", self.trim)
+        handlers.answers("durable_purge", self.purge)
+        handlers.answers("durable_store", self.store)
+
+    def start(self) -> None:
+        """Keep the stream from now on, whenever this voter leads."""
+        self._job = self._runtime.loop.create_task(self._keeper.run())
+
+    def _require(self, sender: Identity, action: Action, route: object) -> Address:
+        """Return the address of a route if the sender owns it, or may take the action."""
+        address, book = Address.parse(str(route)), self._runtime.book
+        held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
+        owns = any(one.actions & Action.OWN and matches(one.pattern, address) for one in held)
+        book.require(sender.tag, Action.OWN if owns else action, address)
+        return address
+
+    async def declare(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_declare`. See `DurableLog.declare`."""
+        query = from_document(args, Declare)
+        address = self._require(sender, Action.OWN, query.route)
+        text = address.text
+        async with self._keeper.checked(text) as ledger:
+            known = ledger.routes.get(text)
+            self._check_limits(sender, ledger, text)
+            record = self._record(sender, query, known)
+            if known is None or known.retention.size_bytes != record.retention.size_bytes:
+                await self._reserve(ledger, ledger.routes | {text: record})
+            await self._catalog.put_route(text, record)
+            ledger.routes[text] = record
+            await self._catalog.put_writer(text, sender.tag, self._writer(sender, address))
+            return to_document(ledger.declared(text, sender.tag))
+
+    def _writer(self, identity: Identity, address: Address) -> Writer:
+        grants = sorted(self._runtime.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
+        owning = [grant for grant in grants if any(one.actions & Action.OWN for one in grant.capabilities)]
+        return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
+
+    async def _reserve(self, ledger: Ledger, routes: dict[str, RouteRecord]) -> None:
+        await self._stream.reserve(
+            ledger.head.stream, sum(one.retention.size_bytes for one in routes.values())
+        )
+
+    def _check_limits(self, sender: Identity, ledger: Ledger, address: str) -> None:
+        if address in ledger.routes:
+            is_new = self._catalog.writer(address, sender.tag) is None
+            full = is_new and len(self._catalog.writers(address)) >= WRITERS_MAX
+        else:
+            founded = sum(one.founder == sender.tag for one in ledger.routes.values())
+            full = len(ledger.routes) >= ROUTES_MAX or founded >= ROUTES_EACH_MAX
+        if full:
+            raise TooLarge(
+                f"a mesh has at most {ROUTES_MAX} durable routes, {ROUTES_EACH_MAX} of one node,"
+                f" with {WRITERS_MAX} writers each",
+                fix="use keys instead of routes, or remove unused ones with `meshfold route purge`",
+                item=address,
+            )
+
+    def _record(self, sender: Identity, query: Declare, known: RouteRecord | None) -> RouteRecord:
+        token = Token.parse(query.token) if query.token else Token("", 0)
+        if known is not None:
+            _check_fits(query, token, known)
+        if query.token and (known is None or token.number > known.token):
+            check_leadership(query.proof, self._runtime.voters, sender.tag, token.election, token.number)
+        schema = query.schema
+        if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
+            schema = {"name": str(schema.get("name"))[:200]}
+        secret, founder = (os.urandom(32), sender.tag) if known is None else (known.secret, known.founder)
+        return RouteRecord(
+            query.contract,
+            query.retention,
+            schema,
+            query.secrecy,
+            secret,
+            founder,
+            token.election,
+            token.number,
+        )
+
+    async def follow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
+        runtime, query = self._runtime, from_document(args, Follow)
+        addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
+        name = await self._stream.find()
+        if name is None:
+            async with self._keeper.checked(None) as ledger:
+                name = ledger.head.stream
+        await self._admit_consumer(name, sender, query.inbox)
+        since_ns = query.since_ns
+        if since_ns is None:
+            since_ns = min([await self._newest_ns(name, address) for address in addresses])
+        for action in (Action.META_READ, Action.PAYLOAD_OPEN):
+            since_ns = max(
+                since_ns, *(runtime.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses)
+            )
+        last = await self._stream.message(name, seq=query.after.seq) if query.after.seq else None
+        seq = last.seq + 1 if last is not None and since_ns <= last.time_ns == query.after.time_ns else 0
+        subjects = sorted(runtime.subjects.route_any_site("s", address) for address in addresses)
+        backlog = await self._stream.consume(
+            name, sender.tag, query.inbox, subjects, seq=seq, since_ns=since_ns
+        )
+        states = {one.text: state for one in addresses if (state := self._state(one.text)) is not None}
+        writers = [writer for address in states for writer in self._catalog.writers(address).values()]
+        return to_document(Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:]))
+
+    async def _admit_consumer(self, stream: str, sender: Identity, inbox: str) -> None:
+        names = self._consumers.setdefault(sender.tag, set())
+        if len(names) >= CONSUMERS_EACH_MAX:
+            names &= await self._stream.consumers(stream)
+        if len(names) >= CONSUMERS_EACH_MAX:
+            raise WouldBlock(
+                f"{sender.name} has {CONSUMERS_EACH_MAX} readers of durable routes", fix="close some"
+            )
+        names.add(self._stream.consumer_name(sender.tag, inbox))
+
+    async def _newest_ns(self, stream: str, address: Address) -> int:
+        """The time of a route's newest entry, or of an earlier one if its last message is a foreign one."""
+        record = self._catalog.route(address.text)
+        last = await self._stream.message(
+            stream, last_by_subj=self._runtime.subjects.route_any_site("s", address)
+        )
+        if (
+            record
+            and last
+            and Label.check(last.header(LABEL_HEADER), record.secret, last.subject, len(last.data))
+        ):
+            return last.time_ns
+        return self._usage(address.text).newest.time_ns if record else 0
+
+    def _usage(self, address: str) -> Usage:
+        if (ledger := self._keeper.current) is not None:
+            return ledger.usage(address)
+        head = self._catalog.head()
+        return self._catalog.usage(address, "" if head is None else head.generation)
+
+    def _state(self, address: str) -> RouteState | None:
+        record = self._catalog.route(address)
+        if record is None:
+            return None
+        usage = self._usage(address)
+        declared = record.contract, record.retention, record.schema, record.secrecy, record.token
+        return RouteState(*declared, usage.events, usage.size_bytes, usage.expired_seq)
+
+    async def state(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_state`: contract, retention and usage of a route; nothing if it is not durable."""
+        address = self._require(sender, Action.META_READ, args.get("route"))
+        await self._catalog.lead()
+        state = self._state(address.text)
+        return {} if state is None else to_document(state)
+
+    async def generation(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_generation`."""
+        self._require(sender, Action.META_READ, args.get("route"))
+        return {"generation": (await self._keeper.ledger()).head.generation}
+
+    async def prove(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_prove`: the writer of an entry, and the checkpoint that should name it."""
+        query = from_document(args, Prove)
+        address = self._require(sender, Action.META_READ, query.route)
+        await self._catalog.lead()
+        ledger, writer = await self._keeper.ledger(), self._catalog.writer(address.text, query.producer)
+        if writer is None:
+            return to_document(Proof("none"))
+        identity = Identity.parse(writer.identity)
+        # Its grants may have been renewed since it declared the route.
+        renewed = self._writer(identity, address)
+        proof = await self._search(ledger, address, identity, query)
+        return to_document(msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer))
+
+    async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: Prove) -> Proof:
+        name, signed, after = ledger.head.stream, ledger.signed.seq, query.after
+        subject, signers = self._runtime.subjects.checkpoints(writer.tag, address), self._catalog.signers()
+        for _ in range(SEARCH_MAX):
+            message = await self._stream.message(name, seq=after + 1, next_by_subj=subject)
+            if message is None or message.seq <= after:
+                break
+            after = message.seq
+            with contextlib.suppress(FrameRejected):
+                found = StoreCheckpoint.parse(message.data)
+                found.verify(self._runtime.context.cluster, address, writer.node_pub, signers)
+                if found.first_seq > query.seq:
+                    break
+                if found.last_seq >= query.seq:
+                    return Proof("found", checkpoint=found.raw)
+        else:
+            return Proof("more", after=after)
+        if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):
+            return Proof("expired", after=floor_seq - 1)
+        pending = signed < query.seq <= (await self._stream.info(name)).state.last_seq
+        return Proof("pending" if pending else "none")
+
+    async def trim(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_trim`: an owner removes the older entries of its route."""
+        query = from_document(args, Trim)
+        address = self._require(sender, Action.OWN, query.route).text
+        async with self._keeper.checked(address) as ledger:
+            end = (await self._stream.info(ledger.head.stream)).state.last_seq + 1
+            valid = (
+                address in ledger.routes
+                and query.generation == ledger.head.generation
+                and query.before_seq <= end
+            )
+            if valid:
+                await ledger.trim(address, query.before_seq)
+            return {"done": valid}
+
+    async def purge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_purge`: an administrator removes everything of a route, and frees its space.
+
+        :raises WiringError: if the route is not durable
+        """
+        address = Address.parse(str(args.get("route")))
+        require_admin(self._runtime.book, sender, "purge a durable route", (address.text,))
+        await self._catalog.lead()
+        state = self._state(address.text)
+        if state is None:
+            raise WiringError(f"{address.short} is not a durable route", item=address.short)
+        async with self._keeper.checked(address.text) as ledger:
+            if address.text in ledger.routes:
+                await ledger.trim(
+                    address.text, (await self._stream.info(ledger.head.stream)).state.last_seq + 1
+                )
+                await ledger.remove(address.text)
+                await self._reserve(ledger, ledger.routes)
+        return {"route": address.short, "events": state.events, "size_bytes": state.size_bytes}
+
+    async def store(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_store`: the stream's settings and size. `stream` is None while there is none."""
+        require_action(self._runtime.book, sender, Action.META_READ, "see the store")
+        name, head = await self._stream.find(), self._catalog.head()
+        found: dict[str, Any] = {
+            "stream": name,
+            "routes": len(self._catalog.routes()),
+            "losses": head.losses if head else 0,
+        }
+        if name is not None:
+            info = await self._stream.info(name)
+            found["replicas"], found["max_bytes"] = (
+                info.config.get("num_replicas"),
+                info.config.get("max_bytes"),
+            )
+            found["size_bytes"] = info.state.size_bytes
+        return found
+
+    async def close(self) -> None:
+        """Stop keeping the stream."""
+        if self._job is not None:
+            await end_jobs((self._job,))
+            await self._keeper.leave()
+
+
+def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:
+    if (query.contract == "latest") != (known.contract == "latest"):
+        raise WiringError(
+            f"{query.route} is stored with the contract {known.contract}, not {query.contract}",
+            fix="use another route, or remove its events with `meshfold route purge`",
+            item=query.route,
+        )
+    if known.election not in ("", token.election):
+        raise WiringError(
+            f"{query.route} is written by the leader of {known.election}",
+            fix="share it with that election's token",
+            item=query.route,
+        )
+    if token.number < known.token:
+        raise Fenced(
+            f"{query.route} has a writer with token {known.token}, which is newer than {token.number}",
+            name=known.election,
+            token=token.number,
+            highest=known.token,
+        )

@@ -1,0 +1,178 @@
+"""`StreamKeeper`: while this voter leads, it reads the headers of all new messages into a ledger, and checks the stream.
+
+If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
+from meshfold.mesh.durable.entry_reader import EntryReader
+from meshfold.mesh.durable.messages import Anchor, Following
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.store.catalog import Catalog, Head
+from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.stream import Stream
+
+__all__ = ("StreamKeeper",)
+
+#: Seconds between two rounds of checkpoints, and between two checks of the whole stream.
+SETTLE_S: Final = 1.0
+CHECK_S: Final = 5.0
+#: Messages after which other tasks get a turn.
+TURN_MESSAGES: Final = 64
+PROBLEM: Final = "durable store"
+
+_log = logging.getLogger("meshfold.mesh")
+
+
+class StreamKeeper:
+    """Keeps the stream of a mesh. It sends nothing until a route is durable."""
+
+    def __init__(self, runtime: Runtime, catalog: Catalog, stream: Stream) -> None:
+        self._runtime = runtime
+        self._catalog = catalog
+        self._stream = stream
+        self._ledger: Ledger | None = None
+        #: held while the ledger is checked, saved or replaced
+        self._lock = asyncio.Lock()
+        self._opened = asyncio.Event()
+
+    @property
+    def current(self) -> Ledger | None:
+        """The ledger, if this voter leads and has opened it."""
+        ledger = self._ledger
+        return ledger if ledger is not None and ledger.term == self._catalog.leading_term() else None
+
+    async def ledger(self) -> Ledger:
+        """Return the ledger, to read it. Raises as `checked`."""
+        if (ledger := self.current) is not None:
+            return ledger
+        async with self.checked(None) as opened:
+            return opened
+
+    @contextlib.asynccontextmanager
+    async def checked(self, address: str | None) -> AsyncGenerator[Ledger]:
+        """Lock the ledger, after checking the stream for one route, or with None for all. A missing stream is created.
+
+        :raises NotLeader, NoQuorum: if this voter does not lead
+        :raises MeshfoldError: as `JetStream.request`
+        """
+        term = await self._catalog.lead()
+        async with self._lock:
+            ledger, head, name = self.current, self._catalog.head(), await self._stream.find()
+            if ledger is None:
+                await self._catalog.put_signer(self._runtime.keys.node_pub)
+                if head is not None:
+                    ledger = Ledger(self._runtime, self._catalog, self._stream, head, term)
+            if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
+                self._ledger = None
+                ledger = Ledger(
+                    self._runtime, self._catalog, self._stream, await self._begin(name, head), term
+                )
+            self._ledger = ledger
+            self._opened.set()
+            yield ledger
+
+    async def _begin(self, name: str | None, last: Head | None) -> Head:
+        """Begin a generation."""
+        reserved = sum(record.retention.size_bytes for record in self._catalog.routes().values())
+        name = name or await self._stream.create(reserved)
+        head = Head(name, os.urandom(8).hex(), losses=0 if last is None else last.losses + 1)
+        await self._catalog.put_head(head)
+        if last is not None:
+            what = "the broker has lost stored events; their producers store them again"
+            _log.warning("%s: %s", self._runtime.name, what)
+            self._runtime.audit.note(self._runtime.name, "store", name, False, what)
+        return head
+
+    async def run(self) -> None:
+        """Keep the stream whenever this voter leads, until cancelled."""
+        problems = self._runtime.problems
+        while True:
+            try:
+                if self._catalog.leading_term() is not None and self._catalog.head() is not None:
+                    await self._keep(await self.ledger())
+                    continue
+                problems.clear(PROBLEM)
+            except MeshfoldError as error:
+                self._report(error)
+            self._opened.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SETTLE_S):
+                    await self._opened.wait()
+
+    def _report(self, error: MeshfoldError) -> None:
+        if not isinstance(error, NotLeader):
+            self._runtime.problems.report(PROBLEM, f"durable routes are not kept: {error}")
+
+    async def _keep(self, ledger: Ledger) -> None:
+        """Count messages until the ledger is replaced."""
+        runtime, loop = self._runtime, self._runtime.loop
+
+        async def create(inbox: str, after: Anchor) -> Following:
+            try:
+                if self.current is ledger:
+                    async with self.checked(None):
+                        pass
+            except MeshfoldError as error:
+                self._report(error)
+                raise
+            if self.current is not ledger:
+                raise StoreDamaged("the ledger was replaced")
+            name = ledger.head.stream
+            return Following(
+                await self._stream.consume(name, runtime.identity.tag, inbox, (), seq=after.seq + 1)
+            )
+
+        reader = EntryReader(runtime, self._stream.jetstream, create, ledger.counted)
+        settled = checked = loop.time()
+        try:
+            while self.current is ledger:
+                if (message := await reader.poll()) is not None:
+                    ledger.count(message)
+                    if not message.seq % TURN_MESSAGES:
+                        await asyncio.sleep(0)
+                if ledger.urgent or loop.time() - settled >= SETTLE_S:
+                    check = loop.time() - checked >= CHECK_S
+                    await self._settle(ledger, check=check)
+                    settled = loop.time()
+                    checked = settled if check else checked
+        except StoreDamaged:
+            if self.current is ledger:
+                raise
+        finally:
+            await reader.close()
+
+    async def _settle(self, ledger: Ledger, *, check: bool) -> None:
+        try:
+            async with self.checked(None) if check else self._lock:
+                if self.current is not ledger:
+                    return
+                if check:
+                    # The earlier of two clocks, so that one wrong clock removes nothing.
+                    broker_ns = (await self._stream.info(ledger.head.stream)).now_ns
+                    await ledger.expire(
+                        set(ledger.routes), min(broker_ns, self._runtime.clock.now_ms() * 10**6)
+                    )
+                await ledger.settle()
+                if check:
+                    await ledger.save()
+            self._runtime.problems.clear(PROBLEM)
+        except MeshfoldError as error:
+            # Counting goes on: in a full store it finds what can be removed.
+            self._report(error)
+
+    async def leave(self) -> None:
+        """Before this voter stops: store the last checkpoints, and save the ledger."""
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            async with asyncio.timeout(SETTLE_S), self._lock:
+                if (ledger := self.current) is not None:
+                    await ledger.settle()
+                    await ledger.save()

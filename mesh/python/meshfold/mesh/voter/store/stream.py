@@ -1,0 +1,236 @@
+"""`Stream`: the calls of JetStream's API. Only voters may make them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, Final, TypeVar
+
+import msgspec
+from meshfold.core.errors import StoreUnavailable, TransportTimeout
+from meshfold.mesh.durable.entry_reader import HEARTBEAT_S
+from meshfold.mesh.durable.jetstream import JetStream, not_enabled
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("StoredMessage", "Stream", "StreamInfo")
+
+T = TypeVar("T")
+
+#: Timeout of one call, in seconds.
+CALL_S: Final = 3.0
+#: Seconds after which the server removes a consumer that nobody listens to.
+UNUSED_S: Final = 5
+#: Copies of the stream on a cluster.
+REPLICAS: Final = 3
+#: Space beyond the routes' own, for what arrives before old entries are removed: a quarter, and this much.
+SPARE_BYTES: Final = 64 * 1024 * 1024
+#: Error codes of the server.
+NO_MESSAGE: Final = (10037, 10043, 10057)
+
+
+def _malformed(what: object) -> StoreUnavailable:
+    return StoreUnavailable(f"JetStream gave no usable answer: {what}", path="jetstream", because="unsure")
+
+
+def _parse_time(text: str) -> int:
+    """Return ns since 1970. `datetime` alone would drop the last three digits."""
+    found = re.fullmatch(r"([^.Z]+)(?:\.(\d{1,9}))?Z", text)
+    try:
+        seconds = datetime.fromisoformat(f"{found[1]}Z" if found else "").timestamp()
+    except ValueError:
+        raise _malformed(text[:40]) from None
+    assert found is not None
+    return int(seconds) * 10**9 + int((found[2] or "").ljust(9, "0"))
+
+
+def _format_time(time_ns: int) -> str:
+    seconds, rest = divmod(time_ns, 10**9)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09}Z"
+
+
+class StoredMessage(msgspec.Struct):
+    """A message of the stream."""
+
+    subject: str
+    seq: int
+    time: str
+    data: bytes = b""
+    hdrs: bytes = b""
+
+    @property
+    def time_ns(self) -> int:
+        """When it was stored, by the broker's clock."""
+        return _parse_time(self.time)
+
+    def header(self, name: str) -> str:
+        """Return the value of a header; empty if there is none."""
+        return self.hdrs.decode("latin-1").partition(f"\r\n{name}: ")[2].partition("\r\n")[0]
+
+
+class _State(msgspec.Struct):
+    last_seq: int
+    size_bytes: int = msgspec.field(name="bytes")
+    #: messages by subject
+    subjects: dict[str, int] = {}
+
+
+class StreamInfo(msgspec.Struct):
+    """The configuration and state of the stream."""
+
+    config: dict[str, Any]
+    state: _State
+    ts: str
+    cluster: dict[str, Any] | None = None
+
+    @property
+    def now_ns(self) -> int:
+        """The broker's clock."""
+        return _parse_time(self.ts)
+
+
+class _Answer(msgspec.Struct):
+    """The fields that are used of all other answers."""
+
+    streams: list[str] | None = None
+    consumers: list[str] | None = None
+    message: StoredMessage | None = None
+    num_pending: int = 0
+    delivered: dict[str, Any] = {}
+
+
+class Stream:
+    """The one stream of a mesh. All calls raise as `JetStream.request`.
+
+    A new stream has a new name, and writers name the stream that they expect. So none of them continues in an empty one unawares.
+    """
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self.jetstream = JetStream(runtime)
+
+    async def _call(self, what: str, kind: type[T], **body: Any) -> T:
+        transport = self._runtime.transport
+        try:
+            found = await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), CALL_S)
+            return msgspec.convert(found, kind)
+        except msgspec.ValidationError as error:
+            raise _malformed(error) from None
+        except TransportTimeout:
+            if transport.connected and not transport.server.get("jetstream"):
+                raise not_enabled() from None
+            raise
+
+    async def find(self) -> str | None:
+        """Return the name of the stream, or None if there is none."""
+        found = await self._call("STREAM.NAMES", _Answer, subject=self._runtime.subjects.every("s"))
+        return found.streams[0] if found.streams else None
+
+    async def create(self, reserved_bytes: int) -> str:
+        """Create the stream with space for routes of this size in all, and return its name."""
+        runtime, name = self._runtime, f"MF_{os.urandom(8).hex().upper()}"
+        await self._call(
+            f"STREAM.CREATE.{name}",
+            _Answer,
+            name=name,
+            description=f"durable routes of the mesh {runtime.context.mesh}",
+            subjects=[runtime.subjects.every("s"), runtime.subjects.every("sc")],
+            storage="file",
+            discard="new",
+            max_bytes=_with_spare(reserved_bytes),
+            num_replicas=REPLICAS if runtime.transport.server.get("cluster") else 1,
+        )
+        return name
+
+    async def reserve(self, name: str, reserved_bytes: int) -> None:
+        """Set the space for all routes. The server refuses more than it has."""
+        info = await self.info(name)
+        # With less than it holds, the server would remove the oldest messages of any route.
+        size = max(_with_spare(reserved_bytes), info.state.size_bytes + SPARE_BYTES)
+        if size != info.config.get("max_bytes"):
+            await self._call(f"STREAM.UPDATE.{name}", _Answer, **info.config | {"max_bytes": size})
+
+    async def info(self, name: str, subjects: str = "") -> StreamInfo:
+        """Return the state, with the number of messages of each subject that matches `subjects`."""
+        info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subjects)
+        if info.cluster is not None and not info.cluster.get("leader"):
+            raise _malformed("the stream has no leader")
+        return info
+
+    async def message(self, name: str, **which: int | str) -> StoredMessage | None:
+        """Return a message by `seq`, `next_by_subj` or `last_by_subj`, or None if there is none."""
+        return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
+
+    async def delete(self, name: str, seq: int) -> None:
+        """Remove a message, if it is there."""
+        await self._about_message(f"STREAM.MSG.DELETE.{name}", seq=seq, no_erase=True)
+
+    async def _about_message(self, what: str, **body: Any) -> _Answer:
+        try:
+            return await self._call(what, _Answer, **body)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") in NO_MESSAGE:
+                return _Answer()
+            raise
+
+    async def purge(self, name: str, address: str, before_seq: int) -> None:
+        """Remove the entries and checkpoints of a route before a number."""
+        # The server reads 0, and some versions 1, as everything.
+        if before_seq > 1:
+            subjects = self._runtime.subjects.pattern("*", address, own_site=False)
+            await self._call(f"STREAM.PURGE.{name}", _Answer, filter=subjects, seq=before_seq)
+
+    async def consume(
+        self,
+        name: str,
+        reader: bytes,
+        inbox: str,
+        subjects: Sequence[str],
+        *,
+        seq: int = 0,
+        since_ns: int = 0,
+    ) -> int:
+        """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
+
+        :param subjects: none for the headers of all messages
+        :param seq: the first number; 0 begins at the time `since_ns`
+        """
+        consumer = self.consumer_name(reader, inbox)
+        config: dict[str, Any] = {
+            "name": consumer,
+            "deliver_subject": f"{self._runtime.subjects.inbox(reader)}.{inbox}",
+            "ack_policy": "none",
+            "flow_control": True,
+            "idle_heartbeat": int(HEARTBEAT_S * 10**9),
+            "inactive_threshold": UNUSED_S * 10**9,
+            "num_replicas": 1,
+            "mem_storage": True,
+        }
+        config |= {"filter_subjects": subjects} if subjects else {"headers_only": True}
+        if seq:
+            config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": seq}
+        elif since_ns:
+            config |= {"deliver_policy": "by_start_time", "opt_start_time": _format_time(since_ns)}
+        made = await self._call(
+            f"CONSUMER.CREATE.{name}.{consumer}", _Answer, stream_name=name, config=config
+        )
+        return made.num_pending + int(made.delivered.get("consumer_seq", 0))
+
+    @staticmethod
+    def consumer_name(reader: bytes, inbox: str) -> str:
+        """The name of a consumer. It is the same if two voters answer one query."""
+        return f"{reader.hex()}-{inbox[:14]}"
+
+    async def consumers(self, name: str) -> set[str]:
+        """Return the names of all consumers."""
+        names: set[str] = set()
+        while True:
+            page = (await self._call(f"CONSUMER.NAMES.{name}", _Answer, offset=len(names))).consumers or []
+            if names.issuperset(page):
+                return names
+            names.update(page)
+
+
+def _with_spare(reserved_bytes: int) -> int:
+    return reserved_bytes + reserved_bytes // 4 + SPARE_BYTES

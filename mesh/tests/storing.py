@@ -1,0 +1,85 @@
+"""What the tests of durable routes share."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+from meshfold.core import Event, Route, Schema, route
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Bridge, Node
+from meshfold.mesh.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.local import LocalMesh
+from meshfold.security import Capability, Grant
+from meshfold.security.caveat import Caveat, CaveatKind
+from waiting import WAIT_S
+
+POLL_S = 0.02
+COUNTS = route("edge", "line", "counts", schema=Schema.int())
+BLOBS = route("edge", "line", "blobs", schema=Schema.bytes())
+READING = Action.META_READ | Action.PAYLOAD_OPEN
+
+
+def collect(node: Node, r: Route[Any] = COUNTS) -> list[Event[Any]]:
+    """Return a list that gets the events of a route."""
+    events: list[Event[Any]] = []
+    node.graph.observe(r, events.append, replay_latest=False)
+    return events
+
+
+def values(events: Iterable[Event[Any]]) -> list[Any]:
+    return [event.value for event in events]
+
+
+async def store(node: Node, bridge: Bridge, items: Iterable[Any], key: str | None = None) -> None:
+    """Publish, and wait for the broker."""
+    for item in items:
+        node.graph.publish(bridge.route, item, key=key)
+    await bridge.reached("durable", WAIT_S)
+
+
+async def read_all(
+    mesh: LocalMesh, r: Route[Any] = COUNTS, node: str = "reader", **options: Any
+) -> list[Event[Any]]:
+    """Start a node, and return what it reads from the store."""
+    async with mesh.node(node) as reader:
+        events = collect(reader, r)
+        bridge = await reader.read(r, **options or {"since": "first"}).ready(WAIT_S)
+        await eventually(lambda: bridge.counters["caught_up"])
+    return events
+
+
+async def eventually(condition: Callable[[], object]) -> None:
+    """As `until`, for conditions that take seconds."""
+    async with asyncio.timeout(WAIT_S):
+        while not condition():  # noqa: ASYNC110 - the condition depends on other nodes
+            await asyncio.sleep(POLL_S)
+
+
+async def grant(mesh: LocalMesh, operator: Node, name: str, actions: Action, r: Route[Any] = COUNTS) -> Grant:
+    """Issue a grant. REPLAY_READ is for all epochs."""
+    assert mesh.context is not None and mesh.context.authority_dir is not None
+    mesh.node(name)
+    now_ms = time.time_ns() // 1_000_000
+    caveats = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),) if actions & Action.REPLAY_READ else ()
+    issued = AuthorityFolder.open(mesh.context.authority_dir).issuer.issue_grant(
+        identity_of(mesh.context, name).node_pub,
+        (Capability(actions, r.address, caveats),),
+        not_before_ms=now_ms,
+        not_after_ms=now_ms + 3_600_000,
+        policy_epoch=operator.session.runtime.policy_epoch,
+    )
+    await operator.query("grant_issue", node="hub", grant=issued.raw.hex(), timeout=WAIT_S)
+    return issued
+
+
+def restart_server(mesh: LocalMesh, change: Callable[[Path], object] = shutil.rmtree) -> None:
+    """Stop the server, change its store (by default: wipe it), and start it again."""
+    assert mesh.server is not None
+    mesh.server.stop()
+    change(mesh.state_dir / "server" / "jetstream")
+    mesh.restart_server()

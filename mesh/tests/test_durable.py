@@ -1,0 +1,206 @@
+"""The durable contracts while nothing fails: real server, real files."""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, TransportTimeout, WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.durable import Origin, Position, Retention, Sections
+from meshfold.mesh.local import LocalMesh
+from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
+from waiting import WAIT_S
+
+
+async def test_a_named_reader_resumes_while_the_producer_is_away(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"):
+        for numbers in (range(100), range(100, 200)):
+            async with mesh.node("edge") as edge:
+                await store(edge, edge.share(COUNTS, contract="at_least_once"), numbers)
+            events = await read_all(mesh, name="billing")
+            assert values(events) == list(numbers)
+            assert not any("DELIVERY_DUPLICATED" in event.taints for event in events)
+        assert values(await read_all(mesh, name="audit")) == list(range(200))
+
+
+async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("reader") as reader:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, range(5000))
+        with pytest.raises(TransportTimeout, match="no named reader"):
+            await shared.reached("stored", 0.05)
+        stream, live = reader.graph.stream(COUNTS, capacity=64, overflow="block"), collect(hub)
+        reader.read(COUNTS, name="billing")
+        await hub.read(COUNTS).ready(WAIT_S)
+        for number in range(5100):
+            assert (await anext(stream)).value == number
+            if number < 5000 and not number % 50:
+                edge.graph.publish(COUNTS, 5000 + number // 50)
+        await shared.reached("stored", WAIT_S)
+        await eventually(lambda: values(live[-1:]) == [5099])
+        flow = await reader.query("flow", node="reader")
+        assert [(row["offered"], row["delivered"], row["unexplained"]) for row in flow["routes"]] == [
+            (5100, 5100, 0)
+        ]
+
+
+async def test_since_names_the_first_event(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, (1, 2, 3))
+        between = datetime.now(UTC)
+        await store(edge, shared, (4, 5, 6))
+        assert values(await read_all(mesh, since="last")) == [6]
+        assert values(await read_all(mesh, since=3)) == [3, 4, 5, 6]
+        assert values(await read_all(mesh, since=between)) == [4, 5, 6]
+
+
+async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payload(mesh: LocalMesh) -> None:
+    blobs = [b"top secret", os.urandom(3_000_000), b"last"]
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
+        await store(edge, edge.share(BLOBS, contract="at_least_once"), blobs)
+        assert values(await read_all(mesh, BLOBS)) == blobs
+        await grant(mesh, operator, "outsider", Action.META_READ, BLOBS)
+        events = await read_all(mesh, BLOBS, "outsider")
+        assert [(event.seq, event.payload) for event in events] == [(1, None), (2, None), (3, None)]
+    assert not any(b"top secret" in one.read_bytes() for one in mesh.state_dir.rglob("*") if one.is_file())
+
+
+async def test_effectively_once_continues_with_the_state_of_its_operators(mesh: LocalMesh) -> None:
+    sums = route("adder", "line", "sums", schema=Schema.int())
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        for numbers in ((1, 2), (3, 4)):
+            async with mesh.node("adder") as adder:
+                adder.share(sums, contract="effectively_once")
+                adder.graph.pipe(COUNTS).scan(lambda total, value: total + value, 0).into(sums)
+                adder.read(COUNTS, contract="effectively_once", name="sums")
+                await store(edge, shared, numbers)
+                await shared.reached("stored", WAIT_S)
+        assert values(await read_all(mesh, sums)) == [1, 3, 6, 10]
+
+
+async def test_latest_has_the_values_of_all_runs_while_the_owner_is_away(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"):
+        for run, keys in enumerate(("abc", "bd")):
+            async with mesh.node("edge") as edge:
+                shared = edge.share(COUNTS, contract="latest")
+                for key in keys:
+                    await store(edge, shared, (-1, run), key)
+        events = await read_all(mesh, contract="latest")
+        assert sorted((event.key or "", event.value) for event in events) == [
+            ("a", 0),
+            ("b", 1),
+            ("c", 0),
+            ("d", 1),
+        ]
+        with pytest.raises(WiringError, match="only its latest values"):
+            await read_all(mesh)
+
+
+async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as old, mesh.node("operator") as operator:
+        await grant(mesh, operator, "spare", Action.OWN)
+        seen, reader = collect(hub), hub.read(COUNTS, contract="latest")
+        await reader.ready(WAIT_S)
+        async with old.election("line").lead() as lease:
+            stale = old.share(COUNTS, contract="latest", token=lease.token)
+        await store(old, stale, [1], "a")
+        await store(old, stale, [1], "b")
+        async with mesh.node("spare") as new:
+            async with new.election("line").lead() as lease:
+                fresh = new.share(COUNTS, contract="latest", token=lease.token)
+            await store(new, fresh, [2], "a")
+            with pytest.raises(Fenced):
+                await store(old, stale, [3], "a")
+            with old.graph.links.tap(COUNTS) as tap:
+                for token in (lease.token.number - 1, 2**40):
+                    old.graph.publish(COUNTS, 4, key="a")
+                    batch = tap.drain()
+                    assert batch is not None
+                    await old.session.durable.log.append(COUNTS, batch, token=token)
+            await store(new, fresh, [5], "c")
+        await eventually(lambda: 5 in values(seen))
+        assert values(seen) == [1, 1, 2, 5]
+        assert {one.key: one.value for one in await read_all(mesh, contract="latest")} == {
+            "a": 2,
+            "b": 1,
+            "c": 5,
+        }
+
+
+async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: LocalMesh) -> None:
+    origin = Origin.logical(b"job", bytes(8))
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        log, position = edge.session.durable.log, Position()
+        for r in (COUNTS, BLOBS):
+            await log.declare(r, "effectively_once", Retention())
+        rounds = ([(COUNTS, 1), (BLOBS, 1), (COUNTS, 1), (COUNTS, 2)], [(BLOBS, 1), (BLOBS, 5), (BLOBS, 3)])
+        found: list[tuple[str, int, int, int, bool]] = []
+        for batches in rounds:
+            numbers = [
+                await log.append(r, Sections(first, 2, b"m", b"p"), origin=origin) for r, first in batches
+            ]
+            async with log.follow([COUNTS, BLOBS], Position.decode(position.encode())) as follower:
+                found += [
+                    (b.route.addr.stream, b.first_seq, b.seen, b.missed, b.late)
+                    async for b in follower.backlog()
+                ]
+            position = follower.position
+            assert await log.trim(BLOBS, numbers[-1])
+        assert found == [
+            ("counts", 1, 0, 0, False),
+            ("blobs", 1, 0, 0, False),
+            ("counts", 2, 1, 0, False),
+            ("blobs", 5, 0, 2, False),
+            ("blobs", 3, 0, 0, True),
+        ]
+        async with log.follow([BLOBS]) as follower:
+            assert [(one.producer, one.first_seq) async for one in follower.backlog()] == [
+                (origin.producer, 3)
+            ]
+
+
+async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        log, tap = edge.session.durable.log, edge.graph.links.tap(COUNTS)
+        await log.declare(COUNTS, "at_least_once", Retention())
+        for number in range(300):
+            edge.graph.publish(COUNTS, number)
+            batch = tap.drain()
+            assert batch is not None
+            await log.append(COUNTS, batch, origin=Origin.logical(b"", number.to_bytes(8)))
+        assert values(await read_all(mesh)) == list(range(300))
+        with pytest.raises(SchemaMismatch):
+            await read_all(mesh, route("edge", "line", "counts", schema=Schema.str()))
+
+
+async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
+    shares: list[dict[str, Any]] = [
+        {"keep": "1d"},
+        {"contract": "latest", "keep": "1d"},
+        {"contract": "at_least_once", "keep": "a week"},
+        {"contract": "at_least_once", "keep_bytes": 5},
+        {"contract": "at_least_once", "keep_events": 0},
+    ]
+    reads: list[dict[str, Any]] = [
+        {"since": "yesterday"},
+        {"since": 0},
+        {"since": datetime.now(UTC).replace(tzinfo=None)},
+        {"contract": "effectively_once"},
+        {"contract": "at_most_once", "name": "billing"},
+    ]
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        for call, cases in ((edge.share, shares), (edge.read, reads)):
+            for options in cases:
+                with pytest.raises(WiringError):
+                    call(COUNTS, **options)
+        with pytest.raises(WiringError, match="does not store"):
+            edge.share(COUNTS).reached("durable")
+        assert not list(mesh.state_dir.rglob("durable.db")) and not list(mesh.state_dir.rglob("MF_*"))
+        with pytest.raises(StoreUnavailable, match="lower keep_bytes"):
+            await edge.share(BLOBS, contract="at_least_once", keep_bytes=2**50).ready(WAIT_S)
