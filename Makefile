@@ -56,6 +56,7 @@ fix: bootstrap
 	$(BIN)/python tools/parity.py
 	$(BIN)/python tools/hostile_rows.py
 	$(BIN)/python tools/commands.py
+	$(BIN)/python tools/template_page.py
 	$(BIN)/python tools/api_pages.py
 	cargo fmt --all
 	cargo clippy --quiet --fix --allow-dirty --allow-staged --workspace --all-targets

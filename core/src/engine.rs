@@ -36,7 +36,6 @@ use waiting::Waiting;
 
 mod actors;
 mod adopt;
-mod backlog;
 mod bound;
 mod credit;
 mod defer;
@@ -275,8 +274,6 @@ pub struct Engine {
     /// Mailboxes that have entries for their sinks.
     mail: VecDeque<u32>,
     held: Held,
-    /// Stages whose results wait for credit, as (node, stage).
-    backlogs: VecDeque<(u32, usize)>,
     senders: actors::Senders,
     /// Events that the caller has to write to disk.
     spills: VecDeque<(u32, Arc<Event>)>,
@@ -322,7 +319,6 @@ impl Engine {
             turn_reserved: None,
             mail: VecDeque::new(),
             held: Held::default(),
-            backlogs: VecDeque::new(),
             senders: actors::Senders::default(),
             spills: VecDeque::new(),
             gone: Vec::new(),

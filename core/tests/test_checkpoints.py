@@ -57,6 +57,19 @@ PLANS: dict[str, Callable[[Graph], Any]] = {
     "switch": lambda g: g.pipe(GATE).switch({True: A, False: B}),
     "take": lambda g: g.pipe(A).take(30),
     "take until": lambda g: g.pipe(A).take_until(SIDE),
+    "template": lambda g: g.pipe(A).stage(
+        Stage(
+            "template",
+            {
+                "behavior": "collect",
+                "with": {"count": 4, "wait": None},
+                "joined": False,
+                "inputs": [{"name": "in", "takes": []}],
+                "outputs": [{"name": codec, "codec": codec, "schema": ""} for codec in ("Json", "Int")],
+            },
+            sides={"1": OUT},
+        )
+    ),
     "throttle": lambda g: g.pipe(A).throttle(2.5),
     "tick by key": lambda g: g.pipe(A).stage(
         Stage("tick", {"wait": "by_key", "capacity": [5, 5], "by": [(value % 3).form] * 2}, (Port(1, B),)),

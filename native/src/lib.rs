@@ -47,8 +47,8 @@ mod writes;
 mod _native {
     #[pymodule_export]
     use crate::actors::{
-        StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed, unpack_event,
-        wait_idle, wait_room, waiting_in,
+        StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed, redrive_operator,
+        unpack_event, wait_idle, wait_room, waiting_in,
     };
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};

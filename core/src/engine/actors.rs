@@ -33,6 +33,20 @@ impl Node {
     fn inbox(&mut self) -> Option<&mut Inbox> {
         self.operator(0)?.inbox()
     }
+
+    /// Return the route of the next result of a template that waits for credit.
+    fn backlog(&mut self) -> Option<usize> {
+        let side = self.operator(0)?.backlog()?;
+        self.sides
+            .iter()
+            .find(|to| (to.0, to.1) == (0, side))
+            .map(|to| to.2)
+    }
+
+    /// How many events the stages keep although they count as delivered.
+    pub fn kept(&self) -> usize {
+        self.native().map(|(_, operator)| operator.kept()).sum()
+    }
 }
 
 impl Engine {
@@ -41,9 +55,16 @@ impl Engine {
         self.nodes.get_mut(&id)?.inbox()
     }
 
-    /// Act on what has changed in the inbox of a node, if it has one.
+    /// Act on what has changed in the inbox or the backlog of a node, if it has one.
     pub fn attend(&mut self, id: u32) {
-        let Some(inbox) = self.nodes.get_mut(&id).and_then(Node::inbox) else {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let Some(inbox) = node.inbox() else {
+            if node.boundary && node.backlog().is_some() && !self.senders.ready.contains(&id) {
+                self.senders.blocked.remove(&id);
+                self.senders.ready.push_back(id);
+            }
             return;
         };
         if inbox.wakes() {
@@ -76,6 +97,10 @@ impl Engine {
         let Some(id) = self.senders.ready.pop_front() else {
             return false;
         };
+        if let Some(route) = self.nodes.get_mut(&id).and_then(Node::backlog) {
+            self.send_backlog(id, route);
+            return true;
+        }
         let mut full = 0;
         while let Some(output) = self.inbox(id).and_then(|inbox| inbox.oldest(full)) {
             let route = self.nodes[&id].sides[output].2;
@@ -102,6 +127,42 @@ impl Engine {
             }
         }
         true
+    }
+
+    fn send_backlog(&mut self, id: u32, route: usize) {
+        if !self.has_credit(route) {
+            self.senders.blocked.insert(id);
+        } else if let Some(operator) = self.nodes.get_mut(&id).and_then(|node| node.operator(0)) {
+            operator.on_credit(self.now.max(self.clock), &mut self.out);
+            self.due = self.due.min(operator.deadline().unwrap_or(i64::MAX));
+            self.spill(id, 0);
+            // The last result of a tick returns the credit of its input.
+            self.resume_held();
+        }
+    }
+
+    /// Start or pause the timers of a node. What is due at the start is done by the next `advance`.
+    pub fn run_timers(&mut self, id: u32, run: bool) {
+        if let Some(operator) = self.nodes.get_mut(&id).and_then(|node| node.operator(0)) {
+            operator.run_timers(run, self.clock);
+            self.due = self.due.min(operator.deadline().unwrap_or(i64::MAX));
+        }
+    }
+
+    /// Repeat or discard the dead letters of a template. Return their number. Then call `step` until it returns `Idle`.
+    pub fn redrive(&mut self, id: u32, discard: bool) -> usize {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return 0;
+        };
+        node.entered = crate::event::EventId::default();
+        let stage = node.native().last().map_or(0, |last| last.0);
+        let count = node.operator(stage).map_or(0, |operator| {
+            let count = operator.redrive(discard, self.clock, &mut self.out);
+            self.due = self.due.min(operator.deadline().unwrap_or(i64::MAX));
+            count
+        });
+        self.spill(id, stage);
+        count
     }
 
     /// Publish the results of a tick that ran in the turn of its events.

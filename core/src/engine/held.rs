@@ -105,7 +105,6 @@ impl Engine {
                 }
             }
         }
-        self.send_backlog();
         !self.idle()
     }
 }

@@ -152,7 +152,7 @@ impl Engine {
                     }
                     match self.deliver_mail() {
                         Some(step) => return step,
-                        None if self.input.is_empty() && !self.send_backlog() => return Step::Idle,
+                        None if self.input.is_empty() => return Step::Idle,
                         None => continue,
                     }
                 };
@@ -354,7 +354,6 @@ impl Engine {
         for why in out.failures.drain(..) {
             self.fail(id, why);
         }
-        self.note_backlog(id, stage, &mut out);
         let below = self.stack.len();
         for (side, item) in out.items.drain(..) {
             if side == MAIN {
@@ -627,18 +626,15 @@ impl Engine {
         // The item pushed last is processed first. So push in reverse, to process nodes in the order they were
         // installed.
         for (id, stage) in due.into_iter().rev() {
-            let mut out = std::mem::take(&mut self.out);
-            if let Some(operator) = self
-                .nodes
-                .get_mut(&id)
-                .and_then(|node| node.operator(stage))
-            {
-                operator.on_time(now, &mut out);
+            if let Some(node) = self.nodes.get_mut(&id) {
+                // A failure of a timer is not that of the last event.
+                node.entered = EventId::default();
+                if let Some(operator) = node.operator(stage) {
+                    operator.on_time(now, &mut self.out);
+                }
             }
-            self.out = out;
             self.spill(id, stage);
         }
-        self.send_backlog();
         self.due = self.deadline().unwrap_or(i64::MAX);
     }
 }

@@ -122,6 +122,8 @@ pub(crate) fn write(value: &Value, to: &mut Vec<u8>) -> Result<(), Fault> {
         Value::Float(float) => serde_json::to_writer(&mut *to, float),
         Value::Str(text) => serde_json::to_writer(&mut *to, text),
         Value::List(values) => return write(&list(values.iter().cloned().map(Ok))?, to),
+        // Another node can send `1,2` as a value, which would become two items of a list.
+        Value::Encoded(text, _, true) if crate::json::check(text).is_err() => return Err(NOT_JSON),
         other => {
             to.extend_from_slice(json_of(other).ok_or("the value has no JSON form")?);
             Ok(())

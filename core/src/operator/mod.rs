@@ -105,7 +105,7 @@ pub trait Operator: Send {
     /// Start or pause the timers of an operator that emits without an input. They are paused at first.
     fn run_timers(&mut self, _run: bool, _now: i64) {}
 
-    /// The side output of the next result that waits for credit; see `Out::has_backlog`.
+    /// The side output of the next result that waits for credit. Asked of the first stage of a node.
     fn backlog(&self) -> Option<usize> {
         None
     }
@@ -147,6 +147,16 @@ pub trait Operator: Send {
         None
     }
 
+    /// How many events the operator keeps although they count as delivered. They are lost if it is removed.
+    fn kept(&self) -> usize {
+        0
+    }
+
+    /// Process the dead letters of the operator again, or discard them. Return their number.
+    fn redrive(&mut self, _discard: bool, _now: i64, _out: &mut Out) -> usize {
+        0
+    }
+
     /// Figures for listings, such as depth, credit or open windows.
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
@@ -177,7 +187,6 @@ pub struct Out {
     /// Failures of rows of a chunk.
     pub(crate) faults: Vec<(u32, &'static str)>,
     pub(crate) more: bool,
-    pub(crate) backlog: bool,
     /// The difference between the wall clock and the steady clock, ns.
     pub(crate) ahead: i64,
 }
@@ -220,11 +229,6 @@ impl Out {
     /// Keep an item that has just arrived. Its edge counts it as pending.
     pub fn hold(&mut self, item: &Item) {
         self.note(Fate::Held, item);
-    }
-
-    /// Say that results wait for credit. The engine calls `on_credit` for each, as long as `backlog` has one.
-    pub fn has_backlog(&mut self) {
-        self.backlog = true;
     }
 
     /// Stop keeping an item, because it is emitted.

@@ -95,11 +95,12 @@ impl Behavior for Collect {
         }
     }
 
+    fn kept(&self) -> usize {
+        self.list.as_ref().map_or(0, |list| list.count)
+    }
+
     fn gauges(&self) -> Vec<(&'static str, u64)> {
-        vec![(
-            "collected",
-            self.list.as_ref().map_or(0, |list| list.count as u64),
-        )]
+        vec![("collected", self.kept() as u64)]
     }
 
     keeps!(list);

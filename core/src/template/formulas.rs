@@ -28,8 +28,11 @@ pub(super) struct Formulas {
     once: bool,
     /// Whether the first start is a tick.
     at_start: bool,
+    /// With another version, the next tick is a first one again.
+    version: u32,
+    /// The version of the last tick.
     #[serde(skip)]
-    ran: bool,
+    ran: Option<u32>,
 }
 
 impl Formulas {
@@ -51,14 +54,14 @@ impl Formulas {
 
 impl Behavior for Formulas {
     fn run(&mut self, tick: &mut Tick) -> Outcome {
-        if self.once && self.ran {
+        if self.once && self.ran == Some(self.version) {
             return Ok(());
         }
         match (self.apply(tick), self.errors) {
             (Err(why), Some(errors)) => tick.emit(errors, &Value::text(&why))?,
             (outcome, _) => outcome?,
         }
-        self.ran = true;
+        self.ran = Some(self.version);
         Ok(())
     }
 
@@ -67,7 +70,7 @@ impl Behavior for Formulas {
     }
 
     fn start(&mut self, tick: &mut Tick) -> Outcome {
-        if self.at_start && !self.ran {
+        if self.at_start && self.ran != Some(self.version) {
             self.run(tick)
         } else {
             Ok(())

@@ -100,7 +100,7 @@ pub(super) trait Reader {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Streams {
     /// The stream with the latest frame is last.
-    open: VecDeque<Stream>,
+    pub(super) open: VecDeque<Stream>,
     ended: VecDeque<Id>,
     /// Frames that came twice, or after the end of their stream.
     skipped: u64,

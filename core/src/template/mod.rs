@@ -65,6 +65,11 @@ trait Behavior: Send {
     /// Move the times of a loaded state back, because the clock that they come from was `by` ns ahead.
     fn set_back(&mut self, _by: i64) {}
 
+    /// How many events or streams are in the state, to be emitted later.
+    fn kept(&self) -> usize {
+        0
+    }
+
     /// Figures for listings.
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()

@@ -1,7 +1,7 @@
 //! `template`: the operator that runs a behavior.
 //!
-//! Each output of the template is a side output. The main output reports failed ticks, as a list: the reason, the
-//! number of the port, then the events.
+//! Each output of the template is a side output. The main output announces dead letters, as a list: the reason, then
+//! the events.
 //!
 //! With a `window`, results wait here until their time has come and their output has credit. Their input counts as
 //! pending until then, and timers pause. So a slow reader holds up the producer, and nothing grows without a limit.
@@ -14,6 +14,7 @@ use serde_json::Value as Config;
 
 use super::tick::{Output, Results};
 use super::{Behavior, Outcome, Tick};
+use crate::event::EventId;
 use crate::expr::{document, plain};
 use crate::operator::{BuildError, Item, NUMBERED, Operator, Out, config, load, save};
 use crate::payload::Payload;
@@ -30,6 +31,9 @@ struct Settings {
     joined: bool,
     /// How many events of an input may have results that wait. None: results are sent at once.
     window: Option<NonZeroUsize>,
+    /// How many ticks that failed are kept as dead letters.
+    #[serde(default)]
+    dead_max: usize,
 }
 
 #[derive(Deserialize)]
@@ -61,6 +65,8 @@ impl Input {
 /// The results of one tick that were not sent yet. There is at least one.
 #[derive(Serialize, Deserialize)]
 struct Unsent {
+    /// The input that counts the item as pending. None if no event has caused it.
+    port: Option<usize>,
     item: Item,
     due: i64,
     results: Results,
@@ -72,6 +78,8 @@ struct Runner {
     /// The results of the current tick. Empty between ticks.
     results: Results,
     unsent: VecDeque<Unsent>,
+    /// The inputs of ticks that failed, with their ports.
+    dead: Vec<(usize, Item)>,
     /// The latest steady time that the operator has seen.
     now: i64,
     /// Whether timers run.
@@ -93,6 +101,7 @@ pub(crate) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         settings,
         results: Results::new(),
         unsent: VecDeque::new(),
+        dead: Vec::new(),
         now: i64::MIN,
         started: false,
         woken: None,
@@ -101,12 +110,6 @@ pub(crate) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 
 fn send(item: Item, (port, payload): (usize, Payload), out: &mut Out) {
     out.side(port, item.made().with(Value::encoded(payload)));
-}
-
-fn report(why: String, port: usize, events: &[Value], out: &mut Out) {
-    let head = [Value::text(&why), Value::count(port)];
-    out.emit(Item::default().with(Value::List(head.iter().chain(events).cloned().collect())));
-    out.fail(why);
 }
 
 impl Runner {
@@ -147,22 +150,25 @@ impl Runner {
             item, due, lost, ..
         } = tick;
         if let Some(why) = lost {
-            report(why, port, &[], out);
+            out.fail(why);
         }
         if outcome.is_err() {
             self.results.clear();
         } else if self.settings.window.is_some() && !self.results.is_empty() {
             out.hold(&item);
             let (item, results) = (item.with(Value::None), std::mem::take(&mut self.results));
-            self.unsent.push_back(Unsent { item, due, results });
+            let port = (item.edge != 0).then_some(port);
+            self.unsent.push_back(Unsent {
+                port,
+                item,
+                due,
+                results,
+            });
         } else if let Some(last) = self.results.pop_back() {
             while let Some(result) = self.results.pop_front() {
                 send(item.clone(), result, out);
             }
             send(item, last, out);
-        }
-        if self.busy() {
-            out.has_backlog();
         }
         outcome
     }
@@ -176,8 +182,14 @@ impl Runner {
         let mut item = Item::default();
         (item.ingest, item.time) = (self.now, out.wall(self.now));
         if let Err(why) = self.tick(0, item, out, run) {
-            report(why, 0, &[], out);
+            out.fail(why);
         }
+    }
+
+    /// Return what must stay the same while results or dead letters wait.
+    fn layout(&self) -> (Vec<String>, Vec<Output>) {
+        let inputs = self.settings.inputs.iter().map(|input| input.name.clone());
+        (inputs.collect(), self.settings.outputs.clone())
     }
 
     fn timer(&self) -> Option<i64> {
@@ -214,14 +226,47 @@ impl Operator for Runner {
             Value::List(list) if self.settings.joined => list.get(1..).unwrap_or_default(),
             event => std::slice::from_ref(event),
         };
+        let letter = (self.dead.len() < self.settings.dead_max).then(|| item.clone().made());
         let outcome = self.open(port, events).and_then(|value| {
             self.tick(port, item.with(value), out, |behavior, tick| {
                 behavior.run(tick)
             })
         });
-        if let Err(why) = outcome {
-            report(why, port, events, out);
+        match (outcome, letter) {
+            (Ok(()), _) => {}
+            (Err(why), Some(letter)) => {
+                let said = std::iter::once(Value::text(&why)).chain(events.iter().cloned());
+                out.emit(letter.clone().with(Value::List(said.collect())));
+                self.dead.push((port, letter.with(given)));
+                out.fail(why);
+            }
+            (Err(why), None) if self.settings.dead_max > 0 => out.fail(format!(
+                "{why}; not kept, because the dead letters are full"
+            )),
+            (Err(why), None) => out.fail(why),
         }
+    }
+
+    fn redrive(&mut self, discard: bool, now: i64, out: &mut Out) -> usize {
+        let dead = std::mem::take(&mut self.dead);
+        let count = dead.len();
+        for (port, mut item) in dead.into_iter().filter(|_| !discard) {
+            item.ingest = now;
+            self.on_item(port, item, out);
+        }
+        count
+    }
+
+    fn kept(&self) -> usize {
+        self.dead.len() + self.behavior.kept()
+    }
+
+    fn rejoin(&mut self, inputs: &[(u32, usize)]) -> Option<Vec<(usize, EventId)>> {
+        let pending = self.unsent.iter_mut().filter_map(|unsent| {
+            unsent.item.edge = inputs.get(unsent.port?)?.0;
+            Some((unsent.port?, unsent.item.id))
+        });
+        Some(pending.collect())
     }
 
     fn backlog(&self) -> Option<usize> {
@@ -277,9 +322,6 @@ impl Operator for Runner {
         if self.timer().is_some_and(|due| due <= now) {
             self.tick_alone(out, |behavior, tick| behavior.on_time(tick));
         }
-        if self.busy() {
-            out.has_backlog();
-        }
     }
 
     fn resume(&mut self, now: i64) {
@@ -297,27 +339,35 @@ impl Operator for Runner {
         let unsent = self.unsent.iter().map(|unsent| unsent.results.len() as u64);
         let mut gauges = self.behavior.gauges();
         gauges.extend(self.settings.window.map(|_| ("unsent", unsent.sum())));
+        gauges.extend((self.settings.dead_max > 0).then_some(("dead", self.dead.len() as u64)));
         gauges
     }
 
     fn save(&self) -> Result<Vec<u8>, BuildError> {
+        let waiting = (self.layout(), &self.unsent, &self.dead);
         save(&(
             &self.settings.behavior,
             self.now,
-            &self.unsent,
+            waiting,
             self.behavior.save()?,
         ))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let (behavior, now, unsent, own): (String, _, _, Vec<u8>) = load(state)?;
+        let (behavior, now, waiting, own): (String, _, _, Vec<u8>) = load(state)?;
+        let ((inputs, outputs), unsent, dead): ((Vec<String>, Vec<Output>), VecDeque<_>, Vec<_>) =
+            waiting;
+        let layout = self.layout();
         if behavior != self.settings.behavior {
             return Err(BuildError(
                 "the saved state is that of another template".into(),
             ));
         }
+        if (!dead.is_empty() && inputs != layout.0) || (!unsent.is_empty() && outputs != layout.1) {
+            return Err(BuildError("its ports have changed".into()));
+        }
         self.behavior.load(&own)?;
-        (self.now, self.unsent) = (now, unsent);
+        (self.now, self.unsent, self.dead) = (now, unsent, dead);
         Ok(())
     }
 }

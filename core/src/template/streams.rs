@@ -57,6 +57,10 @@ impl<R: Reader + Send> Behavior for Reading<R> {
         self.streams.read(&self.reader, tick)
     }
 
+    fn kept(&self) -> usize {
+        self.streams.open.len()
+    }
+
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         self.streams.gauges()
     }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::Outcome;
 use crate::expr::{Expr, Fault, document, plain};
@@ -14,11 +14,13 @@ use crate::value::{Codec, Value};
 pub(super) type Results = VecDeque<(usize, Payload)>;
 
 /// An output, with the encoding of its route.
-#[derive(Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Output {
     name: String,
     codec: Codec,
+    /// The identity of the schema.
+    schema: String,
 }
 
 pub(super) struct Tick<'a> {

@@ -123,7 +123,24 @@ pub(crate) fn waiting_in(graph: &GraphBase, id: u32) -> u64 {
     let inputs = engine.node(id).into_iter().flat_map(|node| &node.inputs);
     let edges = inputs.filter_map(|input| engine.edge(input.0));
     let pending: u64 = edges.map(|edge| edge.ledger().total().pending).sum();
-    pending.max(engine.is_busy(id).into())
+    let kept = engine.node(id).map_or(0, meshfold_core::node::Node::kept);
+    pending.max(engine.is_busy(id).into()) + kept as u64
+}
+
+/// Repeat or discard the dead letters of a template. Return their number.
+#[pyfunction]
+pub(crate) fn redrive_operator(
+    py: Python<'_>,
+    graph: &GraphBase,
+    id: u32,
+    discard: bool,
+) -> PyResult<usize> {
+    graph.between_turns(py, || {
+        let now = graph.clock.now(py)?;
+        let engine = &mut graph.state().engine;
+        engine.read_clocks(now);
+        Ok(engine.redrive(id, discard))
+    })
 }
 
 /// Tell an operator that its network drains. Return whether that has caused work.

@@ -15,6 +15,8 @@ with ports: observe, retain, replay, trace and share them. The README of this fo
 """
 
 from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, actor
+from meshfold.core.actors.catalog import Parameter, TemplateInfo, template, templates
+from meshfold.core.actors.effects import Effects
 from meshfold.core.actors.network import ActorOptions, Network
 from meshfold.core.actors.policy import DeadLetter, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.actors.ports import ByKey, In, Out, Var, by_key
@@ -42,6 +44,7 @@ __all__ = (
     "ByteStream",
     "ConnectionSpec",
     "DeadLetter",
+    "Effects",
     "FunctionActor",
     "In",
     "InitialSpec",
@@ -49,6 +52,7 @@ __all__ = (
     "NetworkEvent",
     "NetworkSpec",
     "Out",
+    "Parameter",
     "Placement",
     "Policy",
     "Pool",
@@ -58,8 +62,11 @@ __all__ = (
     "Skip",
     "Stop",
     "StreamWriter",
+    "TemplateInfo",
     "Tick",
     "Var",
     "actor",
     "by_key",
+    "template",
+    "templates",
 )

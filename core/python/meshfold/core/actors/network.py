@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from meshfold.core.actors.files.loader import PackSource
     from meshfold.core.actors.report import NetworkEvent
     from meshfold.core.actors.runtime.backlog import Slot
-    from meshfold.core.actors.runtime.step import LocalStep
+    from meshfold.core.actors.runtime.installed import InstalledActor
     from meshfold.core.model.policy import FlowPolicy
     from meshfold.core.model.route import Route
     from meshfold.core.stores.keyspace import Keyspace
@@ -480,15 +480,16 @@ class Network(Closing):
         :param discard: delete them instead
         :raises WiringError: if no such actor runs here
         """
-        return sum(step.control("discard" if discard else "redrive") for step in self._steps(name))
+        return sum(actor.redrive(discard=discard) for actor in self._installed(name))
 
     def resume(self, name: str) -> None:
         """Let an actor that a failure has stopped continue, with the tick that failed. Also takes a subgraph.
 
         :raises WiringError: if no such actor runs here
         """
-        for step in self._steps(name):
-            step.control("resume")
+        for actor in self._installed(name):
+            if actor.step is not None:
+                actor.step.control("resume")
 
     # Look
 
@@ -617,12 +618,12 @@ class Network(Closing):
             slots[port] = (key, own)
         return key, own
 
-    def _steps(self, name: str) -> list[LocalStep]:
+    def _installed(self, name: str) -> list[InstalledActor]:
         actors = self._runtime.actors.copy()
         found = [actor for full, actor in actors.items() if f"{full}.".startswith(f"{name}.")]
         if not found:
             raise unknown("running actor", name, actors)
-        return [actor.step for actor in found if actor.step is not None]
+        return found
 
     def _use(self, actor: Addable, options: Mapping[str, Any]) -> Use:
         for option in options:

@@ -35,7 +35,8 @@ class Stop(_Policy, frozen=True, tag="stop"):
 class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
     """Put the tick aside, publish the reason on the output `dead_letters`, and continue. `Network.redrive` repeats it.
 
-    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor
+    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor. A native template
+        continues instead, and reports each further failure without keeping it
     :raises WiringError: if the capacity is below 1
     """
 

@@ -23,6 +23,7 @@ __all__ = (
     "expression",
     "field",
     "first",
+    "form_of",
     "greatest",
     "if_else",
     "key",
@@ -76,10 +77,10 @@ class Expr:
         return unparse(self._form)
 
     def _op(self, name: str, *others: Operand) -> Expr:
-        return Expr({"op": name, "args": [self._form, *(_form(other) for other in others)]})
+        return Expr({"op": name, "args": [self._form, *(form_of(other) for other in others)]})
 
     def _reversed(self, name: str, other: Operand) -> Expr:
-        return Expr({"op": name, "args": [_form(other), self._form]})
+        return Expr({"op": name, "args": [form_of(other), self._form]})
 
     def __add__(self, other: Operand) -> Expr:
         return self._op("+", other)
@@ -142,10 +143,10 @@ class Expr:
         return self._op(">=", other)
 
     def __eq__(self, other: object) -> Expr:  # type: ignore[override] # a description of the comparison
-        return self._op("==", other)  # type: ignore[arg-type] # _form refuses what is no operand
+        return self._op("==", other)  # type: ignore[arg-type] # form_of refuses what is no operand
 
     def __ne__(self, other: object) -> Expr:  # type: ignore[override] # a description of the comparison
-        return self._op("!=", other)  # type: ignore[arg-type] # _form refuses what is no operand
+        return self._op("!=", other)  # type: ignore[arg-type] # form_of refuses what is no operand
 
     def __and__(self, other: Operand) -> Expr:
         return self._op("and", other)
@@ -303,7 +304,8 @@ class Expr:
         return f"<Expr {self.text}>"
 
 
-def _form(operand: object) -> Any:
+def form_of(operand: object) -> Any:
+    """Return an expression or a constant as plain JSON data. Raises `WiringError` for anything else."""
     if isinstance(operand, Expr):
         return operand.form
     if (scalar := plain_scalar(operand)) is not None:
@@ -347,7 +349,7 @@ def expression(text: str) -> Expr:
 
 def if_else(condition: Expr, then: Operand, otherwise: Operand) -> Expr:
     """Return an expression for one of two values. The other one is not evaluated."""
-    return Expr({"op": "if_else", "args": [_form(condition), _form(then), _form(otherwise)]})
+    return Expr({"op": "if_else", "args": [form_of(condition), form_of(then), form_of(otherwise)]})
 
 
 def field(*path: str | int) -> Expr:
@@ -379,12 +381,12 @@ event_time: Final = Expr({"time": True})
 
 def least(a: Operand, b: Operand) -> Expr:
     """Return an expression for the smaller of two values."""
-    return Expr({"op": "min", "args": [_form(a), _form(b)]})
+    return Expr({"op": "min", "args": [form_of(a), form_of(b)]})
 
 
 def greatest(a: Operand, b: Operand) -> Expr:
     """Return an expression for the greater of two values."""
-    return Expr({"op": "max", "args": [_form(a), _form(b)]})
+    return Expr({"op": "max", "args": [form_of(a), form_of(b)]})
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from meshfold.core.actors.actor import Blueprint, NativeActor
 from meshfold.core.actors.design.member import Member, another, make_member, settings_of
 from meshfold.core.actors.design.topology import Topology
 from meshfold.core.actors.names import check_name, unknown
+from meshfold.core.actors.policy import DeadLetter, Policy, chain
 from meshfold.core.actors.ports import In, Out, Var
 from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
 from meshfold.core.errors import QueueFull, WiringError
@@ -280,7 +281,7 @@ class Design:
                 given.spec,
                 config={**given.spec.config, **settings.get(actor, {})},
                 on=given.spec.on or outer.on,
-                on_failure=given.spec.on_failure or (None if _is_native(given.source) else outer.on_failure),
+                on_failure=given.spec.on_failure or _inherited(outer.on_failure, given.source),
             )
             again = replace(given, source=another(given.source, f"{name}.{actor}"), spec=spec)
             made._actors[actor] = (again, self._make(f"{name}.{actor}", again))
@@ -292,9 +293,12 @@ class Design:
         return made
 
 
-def _is_native(source: object) -> bool:
+def _inherited(policy: Policy | None, source: object) -> Policy | None:
+    """Return what applies to an actor of the policy of its subgraph. Native actors only keep dead letters."""
     kind = source.kind if isinstance(source, Blueprint) else source
-    return issubclass(kind if isinstance(kind, type) else type(kind), NativeActor)
+    if policy is None or not issubclass(kind if isinstance(kind, type) else type(kind), NativeActor):
+        return policy
+    return next((one for one in chain(policy) if isinstance(one, DeadLetter)), None)
 
 
 def _members(name: str, made: Member | Design) -> dict[str, Member]:

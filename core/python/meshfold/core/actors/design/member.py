@@ -141,6 +141,8 @@ def another(source: object, name: str) -> object:
 def settings_of(actor: Actor) -> list[str]:
     """Return the names of the settings of an actor."""
     kind = getattr(actor, "Config", None)
+    if kind is not None and issubclass(kind, msgspec.Struct):
+        return [*kind.__struct_encode_fields__]
     return [] if kind is None else [field.name for field in dataclasses.fields(kind)]
 
 
@@ -173,7 +175,7 @@ def _config(actor: Actor, name: str, settings: dict[str, Any]) -> Any:
     kind = getattr(actor, "Config", None)
     try:
         return None if kind is None else msgspec.convert(settings, kind)
-    except msgspec.ValidationError as error:
+    except (msgspec.ValidationError, UnicodeError) as error:
         raise WiringError(
             f"the settings of {name} are not valid: {error}", fix="pass them in config", item=name
         ) from None
@@ -226,7 +228,11 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
         )
     if run == "native":
         refuse(spec.run not in (None, "inline"), "runs in the engine", "leave out run=")
-        refuse(member.policies != [Skip()], "runs in the engine and has no policy", "leave out on_failure=")
+        refuse(
+            not isinstance(member.policies[0], Skip | DeadLetter),
+            "runs in the engine, where a repeated tick would fail in the same way",
+            "use on_failure=Skip() or DeadLetter()",
+        )
         return
     refuse(
         member.streams and run not in ("thread", "loop"), "has byte streams", "run it in a thread or a loop"

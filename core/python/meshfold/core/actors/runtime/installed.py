@@ -5,12 +5,13 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from meshfold._native import detach, load_operator, run_timers, save_operator, waiting_in
+from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring
-from meshfold.core.actors.policy import Skip
+from meshfold.core.actors.design.member import DEAD_LETTERS
+from meshfold.core.actors.policy import DeadLetter, Skip
 from meshfold.core.actors.ports import ByKey
 from meshfold.core.actors.report import NetworkEvent, Reports
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
     from meshfold.core.actors.runtime.stream_ports import StreamPorts
     from meshfold.core.kernel.kernel import Kernel
+    from meshfold.core.model.event import Event
 
 __all__ = ("Host", "InstalledActor", "Saved")
 
@@ -85,6 +87,7 @@ class InstalledActor(Closing):
         if isinstance(member.actor, NativeActor):
             native = member.actor.native()
             self._form = " ".join([member.spec.use, *(stage.kind for stage in native.stages)])
+            native = self._with_dead_letters(native)
         else:
             native, self._form = self._with_step(saved), _INBOX
         self.number = self._install(native)
@@ -94,6 +97,25 @@ class InstalledActor(Closing):
         except WiringError:
             self.remove()
             raise
+
+    def _with_dead_letters(self, native: Native) -> Native:
+        """Let a template keep the ticks that fail, as its policy says, and announce them."""
+        policy, last = self.member.policies[0], native.stages[-1]
+        if last.kind != "template":
+            return native
+        most = policy.capacity if isinstance(policy, DeadLetter) else 0
+        keeping = replace(last, config={**last.config, "dead_max": most}) if most else last
+        # The stages are the same with every policy, so that an actor with another one can load the state.
+        announce = Stage("foreign", {"way": "spread"}, function=self._dead_letter)
+        return Native([*native.stages[:-1], keeping, announce], native.source, DEAD_LETTERS if most else None)
+
+    def _dead_letter(self, why: str, *events: Event[Any]) -> NetworkEvent:
+        inputs, last = tuple(event.id for event in events), max(events, key=lambda event: event.ingest_time)
+        letter = NetworkEvent(
+            kind="dead_letter", actor=self.name, tick=last.id, attempt=1, error=why, inputs=inputs
+        )
+        self._host.reports.add(letter)
+        return letter
 
     def _with_step(self, saved: Saved | None) -> Native:
         """Make the step and, unless each tick can run in the turn of its events, the worker. Return the stages."""
@@ -209,6 +231,12 @@ class InstalledActor(Closing):
             self.step.control("drain")
         elif isinstance(self.member.actor, NativeActor):
             run_timers(self._host.graph, self.number, False)
+
+    def redrive(self, *, discard: bool) -> int:
+        """Repeat or discard the dead letters, and return their number."""
+        if self.step is None:
+            return redrive_operator(self._host.graph, self.number, discard)
+        return self.step.control("discard" if discard else "redrive")
 
     @property
     def stopped(self) -> bool:

@@ -323,6 +323,8 @@ class Runtime:
         self.begun = {member.key for member in topology.members.values()}
         for actor in new:
             actor.open()
+        if any(actor.step is None for actor in new):
+            self._graph.advance()
         self.backlog.nudge()
 
     # Draining

@@ -1,0 +1,151 @@
+"""Native templates: a function from parameters to a `Program` becomes a class of actors."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar, Final
+
+import msgspec
+from meshfold._native import check_stage
+from meshfold.core.actors.actor import Actor, Native, NativeActor
+from meshfold.core.actors.catalog.entry import Entry, port_words
+from meshfold.core.actors.catalog.port_types import check_schema, number_schema, port_type, values_taken
+from meshfold.core.actors.catalog.program import Program, require
+from meshfold.core.actors.ports import CAPACITY_EVENTS, In, Out, schema_of
+from meshfold.core.errors import SchemaMismatch, WiringError
+from meshfold.core.operators.expressions import form_of
+from meshfold.core.operators.stage import Port, Stage
+from meshfold.core.schema import Schema
+
+__all__ = ("native",)
+
+_Definition = Callable[..., Program]
+#: The kinds of schemas that the engine can encode.
+_CODECS: Final = {kind: kind.title() for kind in ("bytes", "float", "int", "bool", "str", "json")}
+
+
+def native(inputs: str, outputs: str, /, **example: Any) -> Callable[[_Definition], Entry]:
+    """Make a template of a function. It has the name, the parameters and the docstring of the function, without a final `_`.
+
+    :param inputs: names and types, such as `in list, flush pulse`. The behavior knows the ports by their position
+    """
+
+    def entry(define: _Definition) -> Entry:
+        name = define.__name__.removesuffix("_")
+
+        @functools.cache
+        def kind() -> type[Actor]:
+            members = {"Config": _config_class(define), "__doc__": define.__doc__}
+            return type(name, (_Template,), {**members, "definition": (define, inputs, outputs)})
+
+        return Entry(name, kind, inputs, outputs, example)
+
+    return entry
+
+
+def _config_class(define: _Definition) -> type[msgspec.Struct]:
+    fields = [
+        (own.name, own.annotation, msgspec.NODEFAULT if own.default is own.empty else own.default)
+        for own in inspect.signature(define).parameters.values()
+    ]
+    return msgspec.defstruct(
+        "Config", fields, module=define.__module__, kw_only=True, rename=lambda name: name.removesuffix("_")
+    )
+
+
+class _Template(NativeActor):
+    """The base of all native templates."""
+
+    definition: ClassVar[tuple[_Definition, str, str]]
+    _program: Program
+    _inputs: Mapping[str, str]
+    _outputs: Mapping[str, str]
+
+    def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
+        name = type(self).__name__
+        try:
+            self._compile()
+        except WiringError as error:
+            raise WiringError(f"{name}: {error.what}", fix=error.fix, **error.fields) from None
+        except (ValueError, TypeError, RecursionError) as error:
+            raise WiringError(f"{name}: {error}", fix="use values of JSON", item=name) from None
+        self.wait, self.cuts_cycles = self._program.wait, self._program.window is not None
+        capacity = self._program.window or CAPACITY_EVENTS
+        return {
+            **{port: In(port_type(port, word), capacity=capacity) for port, word in self._inputs.items()},
+            **{port: Out(port_type(port, word)) for port, word in self._outputs.items()},
+        }
+
+    def _compile(self) -> None:
+        """Make the program, and let the engine check it."""
+        define, inputs, outputs = self.definition
+        self._program = program = define(**msgspec.structs.asdict(self.config))
+        self._inputs = program.inputs or port_words(inputs)
+        self._outputs = program.outputs or port_words(outputs)
+        names = [*self._inputs, *self._outputs]
+        require(
+            all(names) and len(set(names)) == len(names),
+            "two ports have one name, or one has none",
+            "rename it",
+        )
+        settings = self._settings(dict.fromkeys(self._outputs, schema_of(Any)), wired=True)
+        why = check_stage("template", json.dumps(settings, allow_nan=False))
+        require(why is None, f"{why}", "see the reference of the templates")
+
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any]]:
+        words = {**self._inputs, **self._outputs}
+        for port in filter(known.__contains__, words):
+            check_schema(f"{self.added_as}.{port}", words[port], known[port])
+        numbers = [port for port, word in self._outputs.items() if word == "num"]
+        if not numbers:
+            return {}
+        result = number_schema(known[port] for port in self._inputs)
+        for port in numbers:
+            if port in known and (known[port].kind, result.kind) == ("int", "float"):
+                raise SchemaMismatch(
+                    f"{self.added_as}.{port} has the type float, as its inputs, and cannot have the type int",
+                    fix='add template("round") after it, or give the inputs the type int with types=',
+                    route=f"{self.added_as}.{port}",
+                    expected="float",
+                    found="int",
+                )
+        return {port: result for port in numbers if port not in known}
+
+    def native(self) -> Native:
+        routes, program = self.wiring.routes, self._program
+        schemas = {port: routes[port].schema for port in (*self._inputs, *self._outputs)}
+        if program.on_floats is not None and [schema.kind for schema in schemas.values()] == [
+            "float",
+            "float",
+        ]:
+            return Native([Stage("map", {"expr": program.on_floats.form})], *self._inputs, *self._outputs)
+        ports = tuple(Port(number, routes[port]) for number, port in enumerate(self._inputs))
+        sides = {str(number): routes[port] for number, port in enumerate(self._outputs)}
+        settings = self._settings(schemas, wired=not self.wiring.connected.isdisjoint(self._inputs))
+        if program.wait == "any":
+            return Native([Stage("template", settings, ports, sides)])
+        waiting = {"wait": program.wait, "capacity": [CAPACITY_EVENTS] * len(ports)}
+        return Native([Stage("tick", waiting, ports), Stage("template", settings, sides=sides)])
+
+    def _settings(self, schemas: Mapping[str, Schema[Any]], *, wired: bool) -> dict[str, Any]:
+        """Return the configuration of the stage, for outputs with these schemas."""
+        program = self._program
+        own = program.settings if wired or not program.unwired else {**program.settings, **program.unwired}
+        return {
+            "behavior": program.behavior,
+            "with": msgspec.to_builtins(own, enc_hook=form_of),
+            "inputs": [{"name": port, "takes": values_taken(word)} for port, word in self._inputs.items()],
+            "outputs": [
+                {
+                    "name": port,
+                    "codec": _CODECS.get(schemas[port].kind, "Foreign"),
+                    "schema": schemas[port].id.hex(),
+                }
+                for port in self._outputs
+            ],
+            "joined": program.wait != "any",
+            "window": program.window,
+        }

@@ -1,0 +1,347 @@
+"""`Effects`, and the templates for files and HTTP, with real files and sockets."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+import threading
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from meshfold.core import EffectDenied, Event, Graph, WiringError
+from meshfold.core.actors import Effects, Network, template
+from meshfold.core.actors.catalog.disk import Draft, open_to_read
+from meshfold.core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
+from template_rig import PATIENCE, Rig
+
+LOOPBACK = Effects(http=["127.0.0.1:*"], listen=["127.0.0.1:*"])
+
+
+@pytest.mark.parametrize(
+    ("name", "parameters", "effect"),
+    [
+        ("read_file", {"path": "/etc/passwd"}, "files"),
+        ("write_file", {"path": "out"}, "files"),
+        ("http_request", {"url": "http://127.0.0.1:1/"}, "http"),
+        ("http_listen", {}, "listen"),
+    ],
+)
+def test_r42_a_network_does_not_start_with_an_effect_that_is_not_listed(
+    name: str, parameters: dict[str, Any], effect: str
+) -> None:
+    with Graph() as graph, Network(graph, "desk") as net:
+        net.add("it", template(name, **parameters))
+        with pytest.raises(EffectDenied) as caught:
+            net.start()
+        assert (caught.value.effect, graph.operators()) == (effect, [])
+
+
+def test_effects_compare_whole_names() -> None:
+    effects = Effects(http=["API.local:443", "[::1]:*"], programs=["ffmpeg"])
+    assert effects.check_url("https://api.LOCAL/x") == ("api.local", 443)
+    assert effects.check_url("http://[::1]:9/") == ("::1", 9)
+    effects.check_program("ffmpeg")
+    with pytest.raises(EffectDenied, match="programs"):
+        effects.check_program("./ffmpeg")
+    for url in ("http://api.local/", "https://api.local.evil/", "https://evil/#api.local"):
+        with pytest.raises(EffectDenied):
+            effects.check_url(url)
+    for url in ("file:///etc/passwd", "https://api.local@evil/", "https://api.local:x/"):
+        with pytest.raises(WiringError):
+            effects.check_url(url)
+    with pytest.raises(WiringError, match="list"):
+        Effects(files="/data")
+    with pytest.raises(WiringError, match="host:port"):
+        Effects(http=["api.local"])
+
+
+# Files
+
+
+def test_read_file_reads_only_regular_files_within_its_folder(tmp_path: Path) -> None:
+    inside, secret = tmp_path / "in", tmp_path / "in-secret"
+    inside.mkdir()
+    for path, text in (
+        (secret, "no"),
+        (inside / "a.txt", "abc"),
+        (inside / "empty", ""),
+        (inside / "large", "abcd"),
+    ):
+        path.write_text(text)
+    (inside / "link").symlink_to(secret)
+    os.mkfifo(inside / "pipe")
+    with Rig("read_file", {"path": inside / "a.txt", "bytes_max": 3}, effects=Effects(files=[inside])) as rig:
+        rig.send("trigger", None)
+        assert rig.taken() == [
+            ("out", b"abc"),
+            ("info", {"path": str(inside / "a.txt"), "size": 3, "type": "text/plain"}),
+        ]
+        rig.restart()
+        rig.send("path", f"{inside}/empty")
+        assert rig.taken()[0] == ("out", b"")
+        denied = dict.fromkeys(("link", "../in-secret", "\0"), "EffectDenied")
+        for name, why in {
+            **denied,
+            "pipe": "regular",
+            ".": "regular",
+            "none": "NotFound",
+            "large": "3 bytes",
+        }.items():
+            rig.send("path", f"{inside}/{name}")
+            assert (why in rig.failures()[0], rig.taken()) == (True, []), name
+
+
+def test_a_link_that_appears_after_the_check_is_not_followed(tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("no")
+    checked = Effects(files=[tmp_path / "in"]).check_path(tmp_path / "in/secret")
+    (tmp_path / "in").symlink_to(tmp_path)
+    with pytest.raises(OSError, match="'in'"):
+        open_to_read(checked)
+    with pytest.raises(OSError, match="'in'"):
+        Draft(checked, make_folders=True)
+
+
+@pytest.mark.parametrize(("append", "content"), [(False, b'{"a":1}\n'), (True, 'ä{"a":1}\n'.encode())])
+def test_write_file_changes_the_file_completely_or_not_at_all(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, append: bool, content: bytes
+) -> None:
+    def full(_: int) -> None:
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    path = tmp_path / "new/folder/file"
+    with Rig("write_file", {"path": path, "append": append}, effects=Effects(files=[tmp_path])) as rig:
+        rig.send("in", "", "ä")
+        path.chmod(0o600)
+        rig.restart()
+        rig.send("in", {"a": 1})
+        monkeypatch.setattr(os, "fsync", full)
+        rig.send("in", "lost")
+        assert "disk is full" in rig.failures()[0]
+        assert [info["size"] for _, info in rig.taken()] == [0, 2, len(content)]
+    assert (path.read_bytes(), path.stat().st_mode & 0o777, [*path.parent.iterdir()]) == (
+        content,
+        0o600,
+        [path],
+    )
+
+
+def test_write_file_leaves_nothing_of_a_stream_that_breaks(tmp_path: Path) -> None:
+    a, b, c = (bytes([number]) * 16 for number in range(3))
+    with Rig(
+        "write_file", {"path": tmp_path / "f"}, effects=Effects(files=[tmp_path]), types={"in": FRAMES}
+    ) as rig:
+        rig.send("in", *(Frame(DATA, one, 0, b"x").encode() for one in (a, b, c)))
+        rig.send(
+            "in",
+            b"no frame",
+            Frame(ERROR, a, 1).encode(),
+            Frame(DATA, b, 2).encode(),
+            Frame(END, b, 3).encode(),
+        )
+        rig.restart()
+        rig.send("in", Frame(END, c, 1).encode())
+        assert (len(rig.failures()), rig.taken(), [*tmp_path.iterdir()]) == (4, [], [])
+
+
+def test_a_large_file_is_copied_as_a_stream(tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(data := os.urandom(1_000_000))
+    with Graph() as graph, Network(graph, "copy", effects=Effects(files=[tmp_path])) as net:
+        net.add("read", template("read_file", bytes_max=10))
+        net.add("cut", template("rebatch", bytes=3000))
+        net.add("write", template("write_file", path=tmp_path / "b"))
+        net.connect("read.stream", "cut.in")
+        net.expose("small", "read.out")
+        net.connect("cut.out", "write.in")
+        net.publish("read.path", str(tmp_path / "a"))
+        net.start()
+        assert net.drain(PATIENCE)
+    assert (tmp_path / "b").read_bytes() == data
+
+
+# HTTP
+
+
+class Hook:
+    """A listener and a reply whose body the test sends."""
+
+    def __init__(self, stack: contextlib.ExitStack, parameters: dict[str, Any]) -> None:
+        self.stack = stack
+        self.graph = graph = stack.enter_context(Graph())
+        self.net = net = stack.enter_context(Network(graph, "hook", effects=LOOPBACK))
+        net.add("listen", template("http_listen", **parameters))
+        net.add("reply", template("http_reply", status=201))
+        net.connect("listen.request", "reply.request")
+        net.expose("body", "reply.body")
+        self.outputs = {
+            port: graph.stream(net.route(port)) for port in ("listen.address", "listen.request", "reply.sent")
+        }
+        self.start()
+
+    def start(self) -> None:
+        self.net.start()
+        self.port = int(self.next("listen.address").value.rpartition(":")[2])
+
+    def next(self, port: str = "listen.request") -> Event[Any]:
+        return next(self.outputs[port].blocking(PATIENCE))
+
+    def ask(self, head: str = "GET /", headers: str = "", body: str = "") -> socket.socket:
+        client = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), PATIENCE))
+        client.sendall(f"{head} HTTP/1.1\r\n{headers}\r\n{body}".encode("latin-1"))
+        return client
+
+    def answer(self, request: Event[Any], /, **parts: Any) -> None:
+        for port, part in parts.items():
+            self.graph.publish(self.net.route(f"reply.{port}"), part, key=request.key)
+
+    def failure(self) -> str:
+        return next(event.error for event in self.net.events(PATIENCE) if event.kind == "failed")
+
+
+@contextlib.contextmanager
+def hooked(**parameters: Any) -> Generator[Hook]:
+    with contextlib.ExitStack() as stack:
+        yield Hook(stack, parameters)
+
+
+def response(client: socket.socket) -> tuple[int, bytes]:
+    with client.makefile("rb") as file:
+        head, _, body = file.read().partition(b"\r\n\r\n")
+    return int(head.split()[1]), body
+
+
+def test_r42_a_request_goes_from_http_request_to_http_listen_and_its_answer_back() -> None:
+    with hooked() as hook:
+        url = f"http://127.0.0.1:{hook.port}/ä?a=1&b="
+        with Rig("http_request", {"url": url, "method": "PUT"}, effects=LOOPBACK) as rig:
+            rig.send("headers", {"X-Token": "t"}, {"x": "a\r\nb: c"}, [1])
+            assert len(rig.failures()) == 2
+            rig.restart()
+            rig.net.publish("body", {"n": 1})
+            request = hook.next()
+            hook.answer(request, status=418, headers={"X-Tea": "yes"}, body=[2])
+            assert rig.net.drain(PATIENCE)
+            ((port, answer),) = rig.taken()
+        asked = request.value
+        assert [asked[name] for name in ("method", "path", "query", "body")] == [
+            "PUT",
+            "/ä",
+            {"a": "1", "b": ""},
+            {"n": 1},
+        ]
+        assert asked["headers"]["x-token"] == "t" and asked["headers"]["idempotency-key"]
+        assert (port, answer["status"], answer["headers"]["x-tea"], answer["body"]) == (
+            "out",
+            418,
+            "yes",
+            [2],
+        )
+
+
+def test_each_client_gets_its_own_answer_once() -> None:
+    with hooked() as hook:
+        (one, first), (two, second) = ((hook.ask(), hook.next()) for _ in range(2))
+        hook.answer(second, body="second")
+        for parts, why in (({"headers": {"a": "\r\n"}}, "character"), ({"status": 99}, "200")):
+            hook.answer(first, **parts)
+            assert why in hook.failure()
+        hook.net.publish("body", "whose?")
+        assert "belongs to no request" in hook.failure()
+        hook.answer(first, body="")
+        assert (response(one), response(two)) == ((201, b""), (201, b"second"))
+        hook.answer(first, request=first.value, body="again")
+        assert "already answered" in hook.failure()
+
+
+def test_a_listener_refuses_what_it_does_not_take() -> None:
+    chunked = "transfer-encoding: chunked\r\n"
+    with hooked(path="/in", methods=["POST"], bytes_max=4) as hook:
+        for status, *request in (
+            ("404", "POST /out"),
+            ("405", "GET /in"),
+            ("413", "POST /in", "content-length: 1000000\r\n", "x" * 10_000),
+            ("413", "POST /in", chunked, "3\r\nabc\r\n3\r\nabc\r\n0\r\n\r\n"),
+            ("400", "POST /in", "content-length: -1\r\n"),
+            ("400", "POST /in", f"content-length: 1\r\n{chunked}"),
+            ("400", "POST /in", "content-length: 3\r\ncontent-type: application/json\r\n", "1,2"),
+        ):
+            assert response(hook.ask(*request))[0] == int(status), request
+        hook.ask("POST /in", f"x: \xff\r\n{chunked}", "1\r\n\xff\r\n1;x\r\n\0\r\n0\r\n\r\n")
+        assert hook.next().value["body"] == {"base64": "/wA="}
+
+
+def test_a_request_without_an_answer_gets_504() -> None:
+    with hooked(timeout=0.05) as hook:
+        assert response(hook.ask())[0] == 504
+        hook.answer(hook.next(), body="late")
+        assert hook.next("reply.sent").value is False
+
+
+def test_a_request_gets_503_without_credit_and_when_the_network_stops() -> None:
+    with hooked() as hook:
+        with hook.graph.stream(hook.net.route("listen.request"), capacity=1, overflow="block"):
+            waiting, _ = hook.ask(), hook.next()
+            assert response(hook.ask())[0] == 503
+        hook.net.close()
+        assert response(waiting)[0] == 503
+        hook.start()
+        client = hook.ask()
+        hook.answer(hook.next(), body="back")
+        assert response(client) == (201, b"back")
+
+
+@pytest.mark.slow
+def test_a_client_that_never_finishes_is_cut_off() -> None:
+    with hooked(timeout=0.05) as hook:
+        assert hook.ask(headers="x: y").recv(1) == b""
+        assert list(hook.outputs["listen.request"].blocking(0)) == []
+
+
+@contextlib.contextmanager
+def serving(answers: list[bytes]) -> Generator[str]:
+    """Answer one connection with each of the answers. One that ends with `...` goes on slowly forever."""
+    over = threading.Event()
+
+    def serve() -> None:
+        for answer in answers:
+            with contextlib.suppress(OSError), server.accept()[0] as client:
+                client.recv(65_536)
+                client.sendall(answer)
+                while answer.endswith(b"...") and not over.wait(0.01):
+                    client.sendall(b".")
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(PATIENCE)
+        thread = threading.Thread(target=serve)
+        thread.start()
+        yield f"http://127.0.0.1:{server.getsockname()[1]}"
+        over.set()
+        thread.join()
+
+
+OK = b"HTTP/1.1 200 OK\r\n"
+
+
+@pytest.mark.parametrize(
+    ("parameters", "answers", "wanted"),
+    [
+        ({}, [OK + b"content-type: text/plain\r\n\r\n[1]"], "'body': '[1]'"),
+        ({}, [OK + b"content-type: application/json\r\n\r\n[1"], "'body': '[1'"),
+        ({}, [b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.2/\r\n\r\n"], "'status': 302"),
+        ({}, [b"nonsense\r\n"], "('error', 'BadStatusLine"),
+        ({}, [OK + b"content-length: 9\r\n\r\nshort"], "('error', 'HTTPException: the response ended early"),
+        ({"retries": 1}, [b"", OK + b"\r\n"], "'body': ''"),
+        ({"bytes_max": 5}, [OK + b"\r\n..."], "more than 5 bytes"),
+        ({"timeout": 0.1}, [OK + b"\r\n..."], "('error', 'TimeoutError"),
+    ],
+)
+def test_http_request_tells_a_response_from_none(
+    parameters: dict[str, Any], answers: list[bytes], wanted: str
+) -> None:
+    with serving(answers) as url, Rig("http_request", {"url": url, **parameters}, effects=LOOPBACK) as rig:
+        rig.send("body", None)
+        (outcome,) = [*rig.taken(), *rig.failures()]
+    assert wanted in str(outcome)
