@@ -22,7 +22,7 @@ PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
 FALSE = route("edge", "line", "pressure", schema=Schema.float("evil"))
 OWN = route("outsider", "misc", "x", schema=Schema.int())
 #: Whoever asks these looks at the answer itself, or throws it away.
-CHECKED_BY_THEIR_ASKERS = {"clock", "heartbeat", "retained", "granted", "shredded"}
+CHECKED_BY_THEIR_ASKERS = {"clock", "heartbeat", "retained", "payload", "granted", "shredded"}
 CHECKED_BY_THEIR_ASKERS |= {"positions", "frames"}
 
 

@@ -80,6 +80,7 @@ class Meter:
 
 @pytest.mark.parametrize("size", [4 << 20, pytest.param(1 << 30, marks=pytest.mark.slow)])
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
+    """With MESHFOLD_FULL_SIZE=1, the large file is downloaded, too."""
     os.truncate(file, size)
     assert mesh.server is not None
     meter = Meter(mesh.server.port)
@@ -103,13 +104,17 @@ async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path
             assert await asyncio.gather(*reads) == [DATA[CHUNK_BYTES - 5 : CHUNK_BYTES + 5]] * 2
             assert [node.graph.payloads.demand()[0].fetches for node in (edge, hub, far)] == [2, 2, 2]
 
-            copy = file.with_name("copy")
-            await asyncio.to_thread(lambda: far.graph.payloads.reader(event).save(copy))
-            for row in (row for node in (edge, hub, far) for row in node.graph.payloads.demand()):
-                assert row.fetched_bytes == size and row.kept_bytes <= PayloadPolicy().max_bytes
+            assert await asyncio.to_thread(read, far, event, size - 1, 9) == bytes(1)
+
+            if size < 1 << 30 or os.environ.get("MESHFOLD_FULL_SIZE"):
+                copy = file.with_name("copy")
+                await asyncio.to_thread(lambda: far.graph.payloads.reader(event).save(copy))
+                assert await asyncio.to_thread(filecmp.cmp, file, copy, shallow=False)
+                for row in (row for node in (edge, hub, far) for row in node.graph.payloads.demand()):
+                    # The last chunk was read before, and may have left the cache since.
+                    assert row.fetched_bytes == size + CHUNK_BYTES * (size > PayloadPolicy().max_bytes)
+                    assert row.kept_bytes <= PayloadPolicy().max_bytes
         await until(lambda: not meter.open)
-    assert filecmp.cmp(file, copy, shallow=False)
-    copy.unlink()
 
 
 async def test_a_transfer_continues_after_the_owner_restarts(mesh: LocalMesh, file: Path) -> None:

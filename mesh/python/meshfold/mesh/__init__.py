@@ -14,28 +14,51 @@ if TYPE_CHECKING:
     from meshfold.mesh.bridge import Bridge
     from meshfold.mesh.context import Context
     from meshfold.mesh.node import Member, Node, WriteAnswer
+    from meshfold.mesh.queues.consumer import QueueConsumer
+    from meshfold.mesh.queues.job import Job
+    from meshfold.mesh.queues.settlements import Settlement
+    from meshfold.mesh.queues.snapshot import QueueSnapshot
+    from meshfold.mesh.queues.work_queue import WorkQueue
     from meshfold.mesh.reply import Reply
+    from meshfold.mesh.work.join import MeshJoinPlan
+    from meshfold.mesh.work.work import TaskStatus, Work
 
 __all__ = (
     "Bridge",
     "ConfigError",
     "Context",
+    "Job",
     "Member",
     "MeshError",
+    "MeshJoinPlan",
     "Node",
+    "QueueConsumer",
+    "QueueSnapshot",
     "Reply",
+    "Settlement",
+    "TaskStatus",
     "TooLarge",
     "TransportClosed",
     "TransportTimeout",
+    "Work",
+    "WorkQueue",
     "WriteAnswer",
 )
 
 _HOMES = {
     "Bridge": "meshfold.mesh.bridge",
     "Context": "meshfold.mesh.context",
+    "Job": "meshfold.mesh.queues.job",
     "Member": "meshfold.mesh.node",
+    "MeshJoinPlan": "meshfold.mesh.work.join",
     "Node": "meshfold.mesh.node",
+    "QueueConsumer": "meshfold.mesh.queues.consumer",
+    "QueueSnapshot": "meshfold.mesh.queues.snapshot",
     "Reply": "meshfold.mesh.reply",
+    "Settlement": "meshfold.mesh.queues.settlements",
+    "TaskStatus": "meshfold.mesh.work.work",
+    "Work": "meshfold.mesh.work.work",
+    "WorkQueue": "meshfold.mesh.queues.work_queue",
     "WriteAnswer": "meshfold.mesh.node",
 }
 

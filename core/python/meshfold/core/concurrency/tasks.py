@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from meshfold.core.errors import MeshfoldError
 
-__all__ = ("BackgroundTasks", "end_jobs")
+__all__ = ("BackgroundTasks", "end_jobs", "first_of")
+
+T = TypeVar("T")
 
 _log = logging.getLogger("meshfold")
 
@@ -31,6 +33,16 @@ async def end_jobs(jobs: Iterable[asyncio.Task[Any]]) -> None:
         for job in done:
             if not job.cancelled():
                 job.exception()
+
+
+async def first_of(*works: Coroutine[Any, Any, T]) -> T:
+    """Run coroutines until one of them ends. End the others, then return its result or raise its exception."""
+    jobs = [asyncio.get_running_loop().create_task(work) for work in works]
+    try:
+        await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
+        return next(job for job in jobs if job.done()).result()
+    finally:
+        await end_jobs(jobs)
 
 
 class BackgroundTasks:

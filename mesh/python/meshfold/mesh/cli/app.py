@@ -20,6 +20,7 @@ from meshfold.mesh.cli import (
     new,
     nodes,
     query,
+    queues,
     recover,
     routes,
     status,
@@ -63,6 +64,7 @@ audit.command()(log)
 app.add_typer(routes.app, name="route")
 app.add_typer(grants.app, name="grant")
 app.add_typer(keys.app, name="key")
+app.add_typer(queues.app, name="queue")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")
 app.add_typer(voter_commands.app, name="voter")

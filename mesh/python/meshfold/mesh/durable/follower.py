@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected, GrantDenied, KeyMissing
+from meshfold.core.errors import DecodeError, FrameRejected, GrantDenied, KeyMissing, SchemaMismatch
 from meshfold.core.model.registry import Action, FrameKind
+from meshfold.core.schema import rewrite_payloads
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, unpack
 from meshfold.mesh.durable.entry_reader import Delivery, EntryReader
 from meshfold.mesh.durable.position import Position
@@ -76,6 +77,32 @@ class StoredBatch:
     def source(self) -> bytes:
         """Its key in `Position.sources`."""
         return self.route.addr.tag + self.producer + self.incarnation
+
+    def upcast(self, reject: Callable[[str, str], object]) -> bytes | None:
+        """Return the payload section in the route's schema. A value that cannot be converted is left out, and rejected.
+
+        :raises SchemaMismatch: if the route does not accept the schema of the batch
+        """
+        schema = self.route.schema
+        if self.schema_id == schema.id:
+            return self.payload
+        if self.schema_id not in schema.upcasters:
+            raise SchemaMismatch(
+                f"{self.route.text} has stored events of another schema than the one declared here",
+                fix="declare the route with that schema, accept it as an older version, or begin later with since=",
+                route=self.route.text,
+                expected=schema.name,
+                found=self.schema_id.hex(),
+            )
+
+        def upcast(data: bytes) -> bytes | None:
+            try:
+                return schema.upcast(self.schema_id, data)
+            except DecodeError:
+                reject("schema", self.route.text)
+                return None
+
+        return None if self.payload is None else rewrite_payloads(self.payload, upcast)
 
 
 class Follower:

@@ -13,7 +13,6 @@ from meshfold._native import forget_producer
 from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
 from meshfold.core.model.registry import Taint
-from meshfold.core.schema import rewrite_payloads
 from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.bridge.rate import RateMeter
 from meshfold.mesh.durable.follower import Follower, StoredBatch
@@ -137,7 +136,7 @@ class DurableRead(Bridge):
         try:
             taken = self._inlet.push(
                 batch.meta,
-                self._upcast(batch),
+                batch.upcast(self._runtime.refusals.reject),
                 producer=ids[0],
                 incarnation=ids[1],
                 taints=(*self._taints, *taints),
@@ -158,28 +157,6 @@ class DurableRead(Bridge):
             self._credit.clear()
         account.delivered, account.pending = account.delivered + count, 0
         self.rate.note(self._runtime.clock.mono_ns(), count, None)
-
-    def _upcast(self, batch: StoredBatch) -> bytes | None:
-        schema = self.route.schema
-        if batch.schema_id == schema.id:
-            return batch.payload
-        if batch.schema_id not in schema.upcasters:
-            raise SchemaMismatch(
-                f"{self.route.text} has stored events of another schema than the one declared here",
-                fix="declare the route with that schema, accept it as an older version, or begin later with since=",
-                route=self.route.text,
-                expected=schema.name,
-                found=batch.schema_id.hex(),
-            )
-
-        def upcast(data: bytes) -> bytes | None:
-            try:
-                return schema.upcast(batch.schema_id, data)
-            except DecodeError:
-                self._runtime.refusals.reject("schema", self.route.text)
-                return None
-
-        return None if batch.payload is None else rewrite_payloads(batch.payload, upcast)
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""

@@ -25,6 +25,7 @@ from meshfold.mesh.node.bridge_factory import BridgeFactory
 from meshfold.mesh.node.contacts import Contacts
 from meshfold.mesh.node.credentials import Credentials
 from meshfold.mesh.node.discovery import Discovery
+from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
@@ -112,6 +113,7 @@ class Session:
             runtime, requester, responder, bridges, receiver, discovery, clock_check, voter, self.metrics
         )
         answer_graph_queries(runtime, responder)
+        self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable.log)
         PayloadServer(runtime, responder, policy_sync, bridges.shared)
         self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 
@@ -186,6 +188,7 @@ class Session:
     async def close(self) -> None:
         """Flush, say goodbye and stop. Idempotent."""
         runtime = self.runtime
+        await self.failover.close()
         self._payloads.close()
         if "durable" in vars(self):
             await self.durable.close()

@@ -33,6 +33,9 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_acknowledge",
         "durable_trim",
         "payload",
+        "work_roster",
+        "queue_lease",
+        "queue_settle",
     )
 )
 

@@ -23,6 +23,7 @@ from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.mesh.voter.policy_signing import PolicySigning
 from meshfold.mesh.voter.policy_store import PolicyStore
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
+from meshfold.mesh.voter.roster_handlers import RosterHandlers
 from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.mesh.voter.voter_log import VoterLog, group_folder, is_solo, open_group, open_solo
 from meshfold.security import Identity, KeyStore, KeyTree
@@ -52,6 +53,7 @@ class Control:
         may_answer = log.may_answer if isinstance(log, RaftLog) else lambda: True
         elections = Elections(log, runtime.clock.physical, may_answer=may_answer)
         self._elections = ElectionHandlers(runtime, responder, elections)
+        RosterHandlers(runtime, responder, elections)
         self.authority = authority
         self.renewal = CredentialRenewal(runtime, log, authority)
         #: None with a `SoloLog`

@@ -1,7 +1,7 @@
 """Answers the queries about elections.
 
 A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on the election allows
-to make the leader step down.
+to make the leader step down. The elections `work/NAME/TASK` need the grant of that work instead of LEAD.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.authorization import require_action, require_admin
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.work_names import TaskName, require_work
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import Identity
 from meshfold.security.leadership import sign_leadership
@@ -71,7 +72,10 @@ class ElectionHandlers:
                 fix="choose another name",
                 item="election",
             )
-        self._book.require(sender.tag, Action.LEAD, election_address(name), name)
+        if (task := TaskName.of_election(name)) is not None:
+            require_work(self._book, sender, task.work, Action.OWN)
+        else:
+            self._book.require(sender.tag, Action.LEAD, election_address(name), name)
 
     async def campaign(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `election_campaign`: a token with the times of its lease, or when to ask again."""

@@ -1,0 +1,87 @@
+"""The time of a takeover: from the end of a frozen node's leases until a reader has outputs of all its tasks again.
+
+The nodes are threads of this process, with a real server. The state is a window for each of 1,000 keys.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import threading
+import time
+from contextlib import ExitStack
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from meshfold.core import Action, Graph, Schema, mean, route
+from meshfold.mesh.bench.reference import Figure
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node import Node
+from meshfold.security import Capability
+
+if TYPE_CHECKING:
+    from meshfold.mesh.work.work import Work
+
+__all__ = ("TAKEOVER_FIGURES",)
+
+READINGS: Final = route("hub", "bench", "readings", schema=Schema.float())
+MEANS: Final = route("line", "bench", "means", schema=Schema.float())
+KEYS: Final = [str(number) for number in range(1000)]
+WAIT_S: Final = 60.0
+
+
+def _means(graph: Graph) -> None:
+    graph.pipe(READINGS).window(10, aggregate=mean()).into(MEANS)
+
+
+def _round(hub: Node, value: float, expected: float) -> None:
+    """Publish a value for each key, and wait for all means."""
+    with hub.graph.stream(MEANS, replay_latest=False) as means:
+        hub.graph.publish_many(READINGS, [value] * len(KEYS), keys=KEYS)
+        if [event.value for event in islice(means.blocking(WAIT_S), len(KEYS))] != [expected] * len(KEYS):
+            raise AssertionError("means are missing or wrong")
+
+
+def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
+    """Stop the event loop of a node until the stack is closed. Return when the last of its leases ends."""
+    frozen, thawed = threading.Event(), threading.Event()
+    stack.callback(thawed.set)
+    node.session.loop.call_soon_threadsafe(frozen.set)
+    node.session.loop.call_soon_threadsafe(thawed.wait)
+    frozen.wait()
+    return time.monotonic() + max(term.lease.remaining_s for term in map(work.term, work.running) if term)
+
+
+def takeover(partitions: int, quick: bool) -> float:
+    """Return the milliseconds of one takeover: of a singleton, or of one of two nodes with so many partitions."""
+    with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh, ExitStack() as stack:
+        hub = stack.enter_context(mesh.node("hub"))
+        hub.share(READINGS, contract="at_least_once")
+        hub.read(MEANS, since="first")
+        works: dict[Node, Work] = {}
+        for name in ("a", "b"):
+            mesh.grant(
+                name, *(Capability(Action.OWN, one) for one in ("state.internal.work.>", MEANS.address))
+            )
+            node = stack.enter_context(mesh.node(name))
+            declare = (
+                node.partitioned("means", route=READINGS, partitions=partitions)
+                if partitions
+                else node.singleton("means")
+            )
+            works[node] = declare(_means).ready(WAIT_S).result()
+        end = time.monotonic() + WAIT_S
+        while min(len(work.running) for work in works.values()) < partitions // 2 and time.monotonic() < end:
+            time.sleep(0.05)
+        _round(hub, 1.0, 1.0)
+        victim = max(works, key=lambda node: len(works[node].running))
+        lease_end = _freeze(victim, works[victim], stack)
+        _round(hub, 3.0, 2.0)
+        return (time.monotonic() - lease_end) * 1000
+
+
+TAKEOVER_FIGURES: Final = (
+    Figure("takeover of a singleton", "ms", 1000, partial(takeover, 0)),
+    Figure("takeover, 16 partitions", "ms", 1000, partial(takeover, 16)),
+)

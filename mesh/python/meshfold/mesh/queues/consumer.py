@@ -1,0 +1,226 @@
+"""`QueueConsumer`: leases jobs from the host of a queue, for threads and for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections import deque
+from collections.abc import Generator, Iterator
+from types import TracebackType
+from typing import Final, Generic, Self, TypeVar
+
+from meshfold._native import unpack_events
+from meshfold.core.concurrency.iteration import Wake
+from meshfold.core.concurrency.tasks import end_jobs, first_of
+from meshfold.core.errors import MeshfoldError, TransportClosed, WiringError
+from meshfold.mesh.queues.host_client import HostClient
+from meshfold.mesh.queues.job import Job
+from meshfold.mesh.queues.messages import JOBS_MAX, Leased, LeaseQuery, MemberQuery
+from meshfold.mesh.queues.settings import QueueSettings
+from meshfold.mesh.queues.settlements import Settlements, refuse_in_loop
+from meshfold.mesh.records import convert
+from meshfold.mesh.reply import Reply
+
+__all__ = ("QueueConsumer",)
+
+T = TypeVar("T")
+
+#: Seconds between two signs of life of a consumer that wants no job.
+ALIVE_S: Final = 1.0
+#: Seconds that closing waits for the queue.
+CLOSE_S: Final = 5.0
+
+
+class QueueConsumer(Generic[T]):
+    """A member of a consumer group. Made by `WorkQueue.consumer`. Several threads and tasks may share it.
+
+    `for` and `async for` wait for jobs until the consumer is closed. Close it with `with` or `async with`. While no node runs the
+    queue, the consumer waits.
+    """
+
+    def __init__(
+        self,
+        host: HostClient,
+        settings: QueueSettings,
+        who: MemberQuery,
+        prefetch: int,
+        loop: asyncio.AbstractEventLoop,
+    ) -> None:
+        self._host = host
+        self._settings = settings
+        self._who = who
+        self._prefetch = prefetch
+        self._loop = loop
+        self.group, self.member = who.group, who.member
+        #: whether `close` was called
+        self.closed = False
+        self._settlements = Settlements(host, who, loop)
+        self._changed, self._arrived, self._demand = threading.Condition(), Wake(), asyncio.Event()
+        self._jobs: deque[Job[T]] = deque()
+        self._waiting = self._skipped = 0
+        self._error: MeshfoldError | None = None
+        self._running: list[asyncio.Task[None]] = []
+        self._closing = asyncio.Lock()
+        loop.call_soon_threadsafe(lambda: self._running.append(loop.create_task(self._run())))
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """Outcomes that were `committed`, and leases that `expired` first."""
+        return {
+            "committed": self._settlements.committed,
+            "expired": self._settlements.expired + self._skipped,
+        }
+
+    def receive(self, timeout: float | None = None) -> Job[T] | None:
+        """Lease the next job, and wait for one if necessary. None after `timeout` seconds without a job.
+
+        :raises WiringError: if the consumer is closed, the queue does not admit it, or in the node's event loop
+        :raises GrantDenied: if this node may no longer consume the jobs
+        :raises SchemaMismatch: if the host has declared the queue with other schemas
+        """
+        if (job := self._take()) is not None:
+            return job
+        refuse_in_loop(self._loop, "use areceive, or `async for`")
+        with self._changed, self._wanting():
+            return self._changed.wait_for(self._take, timeout)
+
+    async def areceive(self) -> Job[T]:
+        """Lease the next job, and wait for one without blocking the event loop. Raises as `receive`."""
+        if (job := self._take()) is not None:
+            return job
+        with self._wanting():
+            return await self._arrived.until(self._take)
+
+    def close(self) -> Reply[None]:
+        """Send the outcomes so far, return the other jobs, and leave the group. Waits at most 5 s for the queue. Idempotent."""
+        return Reply(self._close(), self._loop)
+
+    def _take(self) -> Job[T] | None:
+        with self._changed:
+            if self._error is not None:
+                raise self._error
+            while self._jobs:
+                job = self._jobs.popleft()
+                if len(self._jobs) == self._prefetch // 2:
+                    self._loop.call_soon_threadsafe(self._demand.set)
+                if job.deadline > time.monotonic_ns():
+                    return job
+                self._skipped += 1
+            return None
+
+    @contextlib.contextmanager
+    def _wanting(self) -> Generator[None]:
+        with self._changed:
+            self._waiting += 1
+        try:
+            self._loop.call_soon_threadsafe(self._demand.set)
+            yield
+        finally:
+            with self._changed:
+                self._waiting -= 1
+
+    def _wanted(self) -> int:
+        with self._changed:
+            spare = len(self._jobs) - self._waiting
+        return 0 if spare > self._prefetch // 2 or self.closed else min(JOBS_MAX, self._prefetch - spare)
+
+    async def _run(self) -> None:
+        try:
+            await first_of(self._lease_all(), self._settlements.run())
+        except MeshfoldError as error:
+            self._settlements.end(error)
+            self._notify(error=error)
+
+    async def _lease_all(self) -> None:
+        who, settings = self._who, self._settings
+        after, incarnation = 0, b""
+        while True:
+            query = LeaseQuery(
+                who.queue, who.group, who.member, settings.schemas, self._wanted(), after, incarnation
+            )
+            leased = convert(await self._host.ask("queue_lease", query), Leased)
+            if leased.leases:
+                after, incarnation, now_ns = leased.leases[-1][0], leased.incarnation, time.monotonic_ns()
+                rows = zip(unpack_events(settings.jobs, leased.jobs), leased.leases, strict=False)
+                self._notify(
+                    *(
+                        Job(
+                            self._settlements,
+                            settings.results,
+                            incarnation,
+                            event,
+                            ticket,
+                            attempt,
+                            now_ns + left_ms * 1_000_000,
+                        )
+                        for event, (ticket, attempt, left_ms) in rows
+                    )
+                )
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ALIVE_S):
+                    while not self._wanted():
+                        await self._demand.wait()
+                        self._demand.clear()
+
+    def _notify(self, *jobs: Job[T], error: MeshfoldError | None = None) -> None:
+        with self._changed:
+            self._jobs.extend(jobs)
+            self._error = self._error or error
+            self._changed.notify_all()
+        self._arrived()
+
+    async def _close(self) -> None:
+        async with self._closing:
+            if self.closed:
+                return
+            self.closed = True
+            self._notify(
+                error=WiringError("this consumer was closed", fix="make a new one", item=self.member)
+            )
+            # Without an answer, the queue notices by itself that the consumer is gone.
+            with contextlib.suppress(TimeoutError, MeshfoldError):
+                async with asyncio.timeout(CLOSE_S):
+                    await self._settlements.flush()
+                    await end_jobs(self._running)
+                    await self._host.ask("queue_leave", self._who)
+            await end_jobs(self._running)
+            self._settlements.end(TransportClosed("the consumer was closed", address="", because="closed"))
+
+    def __iter__(self) -> Iterator[Job[T]]:
+        try:
+            while (job := self.receive()) is not None:
+                yield job
+        except WiringError:
+            if not self.closed:
+                raise
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Job[T]:
+        try:
+            return await self.areceive()
+        except WiringError:
+            if self.closed:
+                raise StopAsyncIteration from None
+            raise
+
+    def __enter__(self) -> Self:
+        refuse_in_loop(self._loop, "use `async with`")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self.closed:
+            self.close().result()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()

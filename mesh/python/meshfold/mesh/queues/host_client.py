@@ -1,0 +1,119 @@
+"""Sends queries to whichever node runs a queue, and follows it through takeovers."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+import msgspec
+from meshfold.consensus import Electorate, Leadership
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
+from meshfold.mesh.queues.messages import TASK, AdminQuery
+from meshfold.mesh.queues.snapshot import QueueSnapshot
+from meshfold.mesh.records import convert
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.security import Identity
+
+__all__ = ("HostClient",)
+
+#: Timeout of one query, in seconds.
+ASK_S: Final = 4.0
+#: After so many seconds without an answer, the voters are asked whether another node has taken over.
+SUSPECT_S: Final = 1.0
+#: Seconds between two attempts, and between two such checks.
+PAUSE_S: Final = 0.2
+
+
+class _Redriven(msgspec.Struct):
+    redriven: int
+
+
+class HostClient:
+    """The connection to the host of one queue. Voters let only nodes with the queue's grant become its host.
+
+    :param find: returns the living member with a tag
+    """
+
+    def __init__(
+        self,
+        name: str,
+        runtime: Runtime,
+        requester: Requester,
+        responder: Responder,
+        electorate: Electorate,
+        find: Callable[[bytes], Awaitable[Identity | None]],
+    ) -> None:
+        self._name = name
+        self._election = TaskName(name, TASK).election
+        self._runtime = runtime
+        self._requester = requester
+        self._responder = responder
+        self._electorate = electorate
+        self._find = find
+        self._host: Leadership | None = None
+
+    async def ask(
+        self, command: str, query: msgspec.Struct, timeout_s: float | None = None
+    ) -> dict[str, Any]:
+        """Repeat a query until a host answers it.
+
+        :raises TransportTimeout: if none does in time
+        :raises MeshfoldError: the error that it answered with, unless a retry can help
+        """
+        args, because = msgspec.to_builtins(query, builtin_types=(bytes,)), "no answer"
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    try:
+                        return await self._ask_once(command, args)
+                    except MeshfoldError as error:
+                        # A host that has restarted does not know the query until it declares a queue.
+                        if not (error.retryable or isinstance(error, ConfigError)):
+                            raise
+                        self._host, because = None, error.what
+                    await asyncio.sleep(PAUSE_S)
+        except TimeoutError:
+            raise TransportTimeout(
+                f"the queue {self._name} did not answer within {timeout_s} s: {because}",
+                fix="`meshfold queue ls` lists the queues that run",
+                subject=self._name,
+                timeout_s=timeout_s,
+            ) from None
+
+    async def _ask_once(self, command: str, args: dict[str, Any]) -> dict[str, Any]:
+        runtime = self._runtime
+        host = self._host = self._host or await self._electorate.current(self._election)
+        if host is None:
+            raise self._no_host()
+        tag = bytes.fromhex(host.leader_id)
+        if tag == runtime.identity.tag and not runtime.quiet:
+            return await self._responder.answer_self(command, args)
+        identity = runtime.directory.lookup(tag) or await self._find(tag)
+        if identity is None:
+            raise self._no_host()
+        return await first_of(self._requester.ask(identity, command, args, ASK_S), self._watch(host))
+
+    async def _watch(self, host: Leadership) -> dict[str, Any]:
+        await asyncio.sleep(SUSPECT_S)
+        while True:
+            if await self._electorate.current(self._election) != host:
+                raise self._no_host()
+            await asyncio.sleep(PAUSE_S)
+
+    def _no_host(self) -> NotLeader:
+        return NotLeader("no node runs it", group=self._election, leader=None)
+
+    async def snapshot(self, timeout_s: float) -> QueueSnapshot:
+        """Return the state of the queue; see `WorkQueue.snapshot`."""
+        return convert(await self.ask("queue_show", AdminQuery(self._name), timeout_s), QueueSnapshot)
+
+    async def redrive(self, jobs: Iterable[str] | None, timeout_s: float) -> int:
+        """Deliver dead letters again; see `WorkQueue.redrive`."""
+        query = AdminQuery(self._name, secrets.token_hex(8), None if jobs is None else list(jobs))
+        return convert(await self.ask("queue_redrive", query, timeout_s), _Redriven).redriven

@@ -1,0 +1,67 @@
+"""All queues that a node has declared."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from meshfold.consensus import Electorate
+from meshfold.core.errors import WiringError
+from meshfold.mesh.queues.host_client import HostClient
+from meshfold.mesh.queues.queue_task import queue_spec
+from meshfold.mesh.queues.server import QueueServer
+from meshfold.mesh.queues.settings import QueueSettings
+from meshfold.mesh.queues.work_queue import WorkQueue
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.work.task import TaskSpec
+from meshfold.mesh.work.work import Work
+from meshfold.security import Identity
+
+__all__ = ("Queues",)
+
+
+class Queues:
+    """Creates queues, and closes them with the node.
+
+    :param find: returns the living member with a tag
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        responder: Responder,
+        electorate: Electorate,
+        find: Callable[[bytes], Awaitable[Identity | None]],
+    ) -> None:
+        self._runtime = runtime
+        self._parts = (runtime, requester, responder, electorate, find)
+        self._server = QueueServer(runtime, responder)
+        self._queues: dict[str, WorkQueue[Any]] = {}
+
+    def host_of(self, name: str) -> HostClient:
+        """Return a connection to the host of a queue."""
+        return HostClient(name, *self._parts)
+
+    def declare(
+        self, settings: QueueSettings, start: Callable[[list[TaskSpec]], Work] | None
+    ) -> WorkQueue[Any]:
+        """Declare a queue; see `Node.queue`.
+
+        :param start: makes this node a candidate for running it
+        """
+        name = settings.name
+        if name in self._queues and not self._queues[name].closed:
+            raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
+        work = None if start is None else start([queue_spec(settings)])
+        if work is not None:
+            self._server.hosted[name] = work
+        self._queues[name] = WorkQueue(self._runtime, self.host_of(name), settings, work)
+        return self._queues[name]
+
+    async def close(self) -> None:
+        """Close all consumers, and hand the queues over to other nodes."""
+        await asyncio.gather(*(queue.close() for queue in self._queues.values() if not queue.closed))

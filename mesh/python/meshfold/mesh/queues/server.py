@@ -1,0 +1,124 @@
+"""Answers the queries about the queues that this node runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final, TypeVar
+
+import msgspec
+from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
+from meshfold.core.model.registry import Action
+from meshfold.mesh.queues.messages import TASK, AdminQuery, LeaseQuery, MemberQuery, SettleQuery
+from meshfold.mesh.queues.queue_task import QueueTask
+from meshfold.mesh.records import convert
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.work_names import require_work
+from meshfold.mesh.work.term import Term
+from meshfold.mesh.work.work import Work
+from meshfold.security import Identity
+from msgspec import structs
+
+__all__ = ("QueueServer",)
+
+Query = TypeVar("Query", bound=MemberQuery)
+
+#: Seconds that `queue_lease` waits for a job.
+POLL_S: Final = 0.5
+
+
+class QueueServer:
+    """Checks grants, passes queries to their queues, and answers after the commit."""
+
+    def __init__(self, runtime: Runtime, responder: Responder) -> None:
+        self._runtime = runtime
+        #: the queues for which this node is a candidate
+        self.hosted: dict[str, Work] = {}
+        responder.answers("queue_lease", self._lease)
+        responder.answers("queue_settle", self._settle)
+        responder.answers("queue_leave", self._leave)
+        responder.answers("queue_show", self._show)
+        responder.answers("queue_redrive", self._redrive)
+
+    def _running(self, name: str) -> tuple[Term, QueueTask]:
+        work = self.hosted.get(name)
+        term = None if work is None else work.term(TASK)
+        if term is None or not isinstance(term.task, QueueTask):
+            raise NotLeader(f"{self._runtime.name} does not run {name[:60]}", group=name, leader=None)
+        term.step()
+        return term, term.task
+
+    def _of_consumer(self, sender: Identity, args: dict[str, Any], kind: type[Query]) -> Query:
+        """Read a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
+        query = convert(args, kind)
+        require_work(self._runtime.book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
+        return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
+
+    def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
+        book, jobs = self._runtime.book, task.settings.jobs
+        decision = book.require(sender.tag, Action.PAYLOAD_OPEN, jobs.addr)
+        if decision.limits or book.opens_since(sender.tag, Action.PAYLOAD_OPEN, jobs.addr):
+            raise GrantDenied(
+                f"the grant of {sender.name} on {jobs.text} has limits, which a queue cannot enforce",
+                fix="issue one without caveats",
+                principal=sender.name,
+                action="PAYLOAD_OPEN",
+                route=jobs.text,
+            )
+
+    async def _lease(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        query = self._of_consumer(sender, args, LeaseQuery)
+        term, task = self._running(query.queue)
+        self._require_jobs(sender, task)
+        if not task.settings.schemas.startswith(query.schemas):
+            raise SchemaMismatch(
+                f"{self._runtime.name} runs {query.queue} with other schemas for jobs or results",
+                fix="declare the queue in the same way on all nodes",
+                route=task.settings.jobs.text,
+            )
+        joined, leased = task.join(query), task.lease(query)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                while query.count and not leased.leases:
+                    await task.changed.wait()
+                    term.step()
+                    leased = task.lease(query)
+        if joined or leased.leases:
+            await term.commit()
+        return structs.asdict(leased)
+
+    async def _settle(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        query = self._of_consumer(sender, args, SettleQuery)
+        term, task = self._running(query.queue)
+        expired = task.settle(query)
+        await term.commit()
+        return {"expired": expired}
+
+    async def _leave(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        query = self._of_consumer(sender, args, MemberQuery)
+        term, task = self._running(query.queue)
+        task.leave(query)
+        await term.commit()
+        return {}
+
+    async def _show(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        _, task = self._running(convert(args, AdminQuery).queue)
+        book, jobs = self._runtime.book, task.settings.jobs.addr
+        book.require(sender.tag, Action.META_READ, jobs)
+        found = task.snapshot(self._runtime.name)
+        if not book.decide(sender.tag, Action.PAYLOAD_OPEN, jobs).allowed:
+            # The message of an exception often contains parts of the job.
+            letters = tuple(structs.replace(one, reason="") for one in found.dead_letters)
+            found = structs.replace(found, dead_letters=letters)
+        return dict(msgspec.to_builtins(found))
+
+    async def _redrive(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        query = convert(args, AdminQuery)
+        require_work(self._runtime.book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        term, task = self._running(query.queue)
+        count = task.redrive(
+            f"{sender.name} {query.request}", None if query.jobs is None else set(query.jobs)
+        )
+        await term.commit()
+        return {"redriven": count}

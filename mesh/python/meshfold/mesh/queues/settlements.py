@@ -1,0 +1,152 @@
+"""Sends the outcomes of a consumer's jobs to the host: in batches, in order, and until they are answered."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections import deque
+from collections.abc import Generator
+from dataclasses import dataclass, field
+from typing import Any
+
+from meshfold.core import Event
+from meshfold.core.errors import LeaseExpired, MeshfoldError, TransportTimeout, WiringError
+from meshfold.mesh.queues.host_client import HostClient
+from meshfold.mesh.queues.messages import JOB_BYTES_MAX, JOBS_MAX, MemberQuery, Outcome, Settled, SettleQuery
+from meshfold.mesh.records import convert
+
+__all__ = ("Settlement", "Settlements", "refuse_in_loop")
+
+#: The tickets of a batch whose leases had expired.
+_Answer = concurrent.futures.Future[frozenset[int]]
+
+
+def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
+    """Return if this thread may wait for the node.
+
+    :raises WiringError: if it runs the node's event loop
+    """
+    try:
+        inside = asyncio.get_running_loop() is loop
+    except RuntimeError:
+        return
+    if inside:
+        raise WiringError("waiting inside the node's event loop would block it", fix=instead, item="queue")
+
+
+class Settlement:
+    """An outcome on its way to the queue. Await it, or call `result`, to know that it is committed. You need not.
+
+    Both raise `LeaseExpired` if the lease had ended before: the job is then delivered again, and this result is dropped. They
+    raise `TransportClosed` if the consumer was closed before the queue answered, so that the outcome is unknown.
+    """
+
+    __slots__ = ("_answer", "_event", "_loop", "_ticket")
+
+    def __init__(
+        self, answer: _Answer, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._answer, self._ticket, self._event, self._loop = answer, ticket, event, loop
+
+    def __await__(self) -> Generator[Any, None, None]:
+        self._check((yield from asyncio.wrap_future(self._answer).__await__()))
+
+    def result(self, timeout: float | None = None) -> None:
+        """Wait without asyncio.
+
+        :param timeout: seconds; None waits without limit
+        :raises TransportTimeout: if the queue has not answered in time; the outcome is still sent
+        :raises WiringError: in the node's event loop
+        """
+        refuse_in_loop(self._loop, "await the settlement")
+        try:
+            self._check(self._answer.result(timeout))
+        except concurrent.futures.TimeoutError:
+            raise TransportTimeout(f"no answer of the queue within {timeout} s", timeout_s=timeout) from None
+
+    def _check(self, expired: frozenset[int]) -> None:
+        if self._ticket in expired:
+            raise LeaseExpired(
+                f"the lease on {self._event.id} has expired",
+                fix="acknowledge earlier, or use a longer lease",
+                event=self._event.id,
+                ticket=self._ticket,
+                current=None,
+            )
+
+
+@dataclass(slots=True)
+class _Batch:
+    incarnation: bytes
+    outcomes: list[Outcome] = field(default_factory=list[Outcome])
+    answer: _Answer = field(default_factory=_Answer)
+    size: int = 0
+    open: bool = True
+
+
+class Settlements:
+    """The outcomes that wait for the host. There are at most as many as the consumer has leases."""
+
+    def __init__(self, host: HostClient, member: MemberQuery, loop: asyncio.AbstractEventLoop) -> None:
+        self._host = host
+        self._member = member
+        self._loop = loop
+        self._lock = threading.Lock()
+        self._batches: deque[_Batch] = deque()
+        self._wake = asyncio.Event()
+        self._error: MeshfoldError | None = None
+        #: outcomes that were committed, and outcomes that came too late
+        self.committed = self.expired = 0
+
+    def add(self, incarnation: bytes, outcome: Outcome, event: Event[Any]) -> Settlement:
+        """Send an outcome soon. May be called from any thread.
+
+        :raises MeshfoldError: the error that ended the consumer
+        """
+        with self._lock:
+            if self._error is not None:
+                raise self._error
+            batch = self._batches[-1] if self._batches else None
+            if batch is None or not batch.open or batch.incarnation != incarnation:
+                self._batches.append(batch := _Batch(incarnation))
+                # A caller that stops waiting must not cancel the answer of the others.
+                batch.answer.set_running_or_notify_cancel()
+                self._loop.call_soon_threadsafe(self._wake.set)
+            batch.outcomes.append(outcome)
+            batch.size += len(outcome.result or b"") + 6 * len(outcome.reason)
+            batch.open = batch.size < JOB_BYTES_MAX and len(batch.outcomes) < JOBS_MAX
+            return Settlement(batch.answer, outcome.ticket, event, self._loop)
+
+    async def run(self) -> None:
+        """Send until cancelled, or until the host refuses."""
+        member, number = self._member, 0
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._batches:
+                with self._lock:
+                    batch = self._batches[0]
+                    batch.open = False
+                number += 1
+                query = SettleQuery(
+                    member.queue, member.group, member.member, batch.incarnation, number, batch.outcomes
+                )
+                expired = frozenset(convert(await self._host.ask("queue_settle", query), Settled).expired)
+                self.committed += len(batch.outcomes) - len(expired)
+                self.expired += len(expired)
+                with self._lock:
+                    self._batches.popleft()
+                batch.answer.set_result(expired)
+
+    async def flush(self) -> None:
+        """Return when all outcomes so far are answered."""
+        if self._batches:
+            await asyncio.wrap_future(self._batches[-1].answer)
+
+    def end(self, error: MeshfoldError) -> None:
+        """Let all waiting and later outcomes fail."""
+        with self._lock:
+            self._error = self._error or error
+            while self._batches:
+                self._batches.popleft().answer.set_exception(error)

@@ -1,0 +1,110 @@
+"""`WorkQueue`: a queue as a node that has declared it sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+from collections.abc import Iterable
+from typing import Final, Generic, TypeVar
+
+from meshfold.core.errors import WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.queues.consumer import QueueConsumer
+from meshfold.mesh.queues.host_client import HostClient
+from meshfold.mesh.queues.messages import JOBS_MAX, MemberQuery
+from meshfold.mesh.queues.settings import QueueSettings
+from meshfold.mesh.queues.snapshot import QueueSnapshot
+from meshfold.mesh.reply import Reply
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.work_names import require_work
+from meshfold.mesh.work.work import Work
+
+__all__ = ("WorkQueue",)
+
+T = TypeVar("T")
+
+#: Consumers of one queue on one node. Each has two open queries, and a host works on 64 of one node.
+CONSUMERS_MAX: Final = 16
+
+
+class WorkQueue(Generic[T]):
+    """A queue of jobs across nodes. Made by `Node.queue`."""
+
+    def __init__(
+        self, runtime: Runtime, host: HostClient, settings: QueueSettings, work: Work | None
+    ) -> None:
+        self._runtime = runtime
+        self._host = host
+        self._settings = settings
+        self._lock = threading.Lock()
+        self._consumers: list[QueueConsumer[T]] = []
+        self.name = settings.name
+        #: this node's part in running the queue; None with `host=False`
+        self.work = work
+        #: whether `close` was called
+        self.closed = False
+
+    def consumer(
+        self, group: str | None = None, *, name: str = "consumer", prefetch: int = 0
+    ) -> QueueConsumer[T]:
+        """Join a consumer group.
+
+        :param group: None: a group of its own in the mode `mpmc_replicated`, else the first of the queue's groups
+        :param name: the start of the member's name in listings
+        :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster. Their leases run
+            while they wait, and count as attempts
+        :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
+        :raises WiringError: for a prefetch out of range, more than 16 consumers on this node, or if the queue is closed
+        """
+        runtime, settings = self._runtime, self._settings
+        require_work(runtime.book, runtime.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
+        runtime.require(Action.PAYLOAD_OPEN, settings.jobs)
+        if not 0 <= prefetch <= JOBS_MAX:
+            raise WiringError(f"prefetch cannot be {prefetch}", fix=f"use 0 to {JOBS_MAX}", item="prefetch")
+        member = f"{name[:64]}-{secrets.token_hex(6)}"
+        who = MemberQuery(self.name, group or (member if settings.replicated else settings.groups[0]), member)
+        with self._lock:
+            if self.closed:
+                raise WiringError(f"{self.name} was closed", fix="declare it again", item=self.name)
+            self._consumers = [one for one in self._consumers if not one.closed]
+            if len(self._consumers) >= CONSUMERS_MAX:
+                raise WiringError(
+                    f"this node has {CONSUMERS_MAX} consumers of {self.name} already",
+                    fix="let several threads or tasks share a consumer",
+                    item=self.name,
+                )
+            self._consumers.append(QueueConsumer(self._host, settings, who, prefetch, runtime.loop))
+            return self._consumers[-1]
+
+    def snapshot(self, timeout: float = 10.0) -> Reply[QueueSnapshot]:
+        """Return the present state of the queue. The reasons of dead letters need PAYLOAD_OPEN on the jobs.
+
+        :param timeout: seconds
+        :raises TransportTimeout: if no node runs the queue
+        :raises GrantDenied: without META_READ on the jobs
+        """
+        return Reply(self._host.snapshot(timeout), self._runtime.loop)
+
+    def redrive(self, jobs: Iterable[str] | None = None, *, timeout: float = 10.0) -> Reply[int]:
+        """Deliver dead letters again, with the same ids, to the groups in which they failed. Return their number.
+
+        They go to the end of the queue, and their attempts begin at 1.
+
+        :param jobs: the ids of the jobs; None for all
+        :param timeout: seconds
+        :raises TransportTimeout: if no node runs the queue, or it is still full from the last redrive
+        :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
+        """
+        return Reply(self._host.redrive(jobs, timeout), self._runtime.loop)
+
+    def close(self) -> Reply[None]:
+        """Close this node's consumers, and let another node run the queue. Its jobs stay. Idempotent."""
+        return Reply(self._close(), self._runtime.loop)
+
+    async def _close(self) -> None:
+        with self._lock:
+            self.closed = True
+        await asyncio.gather(*(one.close() for one in self._consumers))
+        if self.work is not None:
+            await self.work.close()

@@ -1,0 +1,72 @@
+"""The elections and routes of work that fails over. One grant, with OWN on `work_pattern(name)`, covers all of them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from meshfold.consensus import check_name
+from meshfold.core import Address, Route, Schema
+from meshfold.core.errors import GrantDenied
+from meshfold.core.model.registry import Action
+from meshfold.security import GrantBook, Identity
+
+__all__ = ("TaskName", "require_work", "work_pattern")
+
+_PREFIX: Final = "work/"
+
+
+class TaskName(NamedTuple):
+    """The name of a work, and that of one of its tasks."""
+
+    work: str
+    task: str
+
+    @classmethod
+    def of_election(cls, election: str) -> TaskName | None:
+        """Return the task that an election is for. None for other elections."""
+        work, _, task = election.removeprefix(_PREFIX).rpartition("/")
+        return cls(work, task) if election.startswith(_PREFIX) and work else None
+
+    @property
+    def election(self) -> str:
+        """The election whose leader runs the task."""
+        return f"{_PREFIX}{self.work}/{self.task}"
+
+    @property
+    def journal(self) -> Route[bytes]:
+        """The route with the state of the task."""
+        return Route.parse(_address(self.work, self.task, "state").text, schema=Schema.bytes("journal"))
+
+    @property
+    def inbox(self) -> Route[bytes]:
+        """The route on which a partition gets its events."""
+        return Route.parse(_address(self.work, self.task, "event").text, schema=Schema.bytes("shuffle"))
+
+
+def _address(work: str, task: str, variant: str) -> Address:
+    return Address.of("work", check_name(work), task, plane="state", layer="internal", variant=variant)
+
+
+def work_pattern(work: str) -> str:
+    """Return the pattern of all routes of a work.
+
+    :raises WiringError: if the name is not valid
+    """
+    return ".".join((*_address(work, "main", "state").text.split(".")[:4], ">"))
+
+
+def require_work(book: GrantBook, member: Identity, work: str, *actions: Action) -> None:
+    """Return if a member holds a grant with one of the actions on the routes of a work.
+
+    :raises GrantDenied: if it does not; the message names the first action
+    """
+    address = _address(work, "main", "state")
+    if not any(book.decide(member.tag, action, address).allowed for action in actions):
+        pattern, action = work_pattern(work), actions[0].name
+        raise GrantDenied(
+            f"{member.name} may not take part in {work}: it holds no grant with {action} on {pattern}",
+            fix=f"to allow it, run: meshfold grant issue {member.name} '{pattern}' --action {action}",
+            principal=member.name,
+            action=action,
+            route=pattern,
+        )

@@ -1,0 +1,3 @@
+"""Stateful work that fails over: singletons, partitioned work and joins across nodes. See `README.md`."""
+
+__all__ = ()

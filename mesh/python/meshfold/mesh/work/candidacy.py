@@ -1,0 +1,150 @@
+"""A node's candidacy for one task: campaign, restore the task, run it, and begin again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from meshfold.consensus import Candidate, Lease
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged
+from meshfold.mesh.durable import DurableLog, Position
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.work.journal import Journal
+from meshfold.mesh.work.records import JournalState
+from meshfold.mesh.work.roster import Roster, TaskReport
+from meshfold.mesh.work.task import TaskSpec
+from meshfold.mesh.work.task_graph import Head, TaskGraph
+from meshfold.mesh.work.term import Term
+
+__all__ = ("Candidacy", "may_pass")
+
+_log = logging.getLogger("meshfold.mesh")
+
+#: Seconds without campaigning after an error, in which another node can win.
+RETRY_S: Final = 1.0
+#: Seconds to wait for a node that has the commits in memory which the broker has lost.
+REPAIR_S: Final = 15.0
+
+
+def may_pass(error: MeshfoldError) -> bool:
+    """Whether an error can end without a change of the program."""
+    return error.retryable or isinstance(error, GrantDenied | StoreDamaged)
+
+
+class Candidacy:
+    """Runs a task whenever this node wins its election.
+
+    :param started: called at the start of each term
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        log: DurableLog,
+        spec: TaskSpec,
+        candidate: Candidate,
+        roster: Roster,
+        started: Callable[[], object],
+    ) -> None:
+        self._runtime = runtime
+        self._log = log
+        self._candidate = candidate
+        self._roster = roster
+        self._started = started
+        self.spec = spec
+        self.term: Term | None = None
+        #: the last commit of this node, until another node has a later one
+        self._memory = JournalState()
+        self._behind_since: float | None = None
+
+    def report(self) -> TaskReport:
+        """Return what the other candidates should know."""
+        term, task = self.term, self.spec.name.task
+        if term is not None:
+            return TaskReport(term.lease.token.number, self._memory.number, False, term.counters)
+        if self._memory.number < self._roster.highest[task]:
+            self._memory = JournalState()
+        if self._roster.holder(task) is not None:
+            self._behind_since = None
+        return TaskReport(0, self._memory.number, self._behind_since is not None, {})
+
+    async def run(self) -> None:
+        """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
+        election, problems = self.spec.name.election, self._runtime.problems
+        try:
+            while True:
+                try:
+                    await self._lead(await self._candidate.campaign())
+                except (Fenced, NotLeader) as error:
+                    _log.info("%s", error)
+                except MeshfoldError as error:
+                    if not may_pass(error):
+                        raise
+                    _log.warning("%s cannot run: %s", election, error)
+                    problems.report(election, f"{election} cannot run: {error}")
+                    await asyncio.sleep(RETRY_S)
+                    problems.clear(election)
+        finally:
+            problems.clear(election)
+
+    async def _lead(self, lease: Lease) -> None:
+        try:
+            while lease.valid:
+                self.term = None
+                await first_of(self._serve(lease), lease.ended())
+        finally:
+            self.term = None
+            await lease.resign()
+
+    async def _serve(self, lease: Lease) -> None:
+        runtime, spec, log = self._runtime, self.spec, self._log
+        generation = await log.generation(spec.name.journal)
+        async with log.follow([spec.name.journal]) as records:
+            journal = Journal(log, records, spec, lease)
+            head = await self._restore(journal)
+            graph = TaskGraph(spec, head, journal.state.parts, runtime.clock.physical, self._counters_of)
+            if head.generation != generation:
+                head.generation = generation
+                graph.task.store_lost()
+            position = Position.decode(head.position) if head.position else None
+            async with graph.graph, log.follow(spec.inputs, position) as inputs:
+                self._memory = journal.state
+                self.term = Term(runtime, log, spec, lease, journal, graph, inputs)
+                self._started()
+                await self.term.run()
+
+    async def _restore(self, journal: Journal) -> Head:
+        """Claim the journal, and leave the newest state in it.
+
+        :raises StoreDamaged: if the broker has lost commits that another node may still have
+        """
+        reported = self._roster.highest[self.spec.name.task]
+        await journal.claim()
+        state, memory = journal.state, self._memory
+        if memory.number > state.number:
+            state.number, state.parts, state.outputs = memory.number, memory.parts, memory.outputs
+        head = Head.of(self.spec, state.parts, self._runtime.clock.physical.now()[0])
+        if (lost := max(reported, state.unreachable) - state.number) > 0:
+            self._give_up_commits(lost)
+            # Event numbers will be used again, so readers must not take them for duplicates.
+            head.incarnation, head.numbers = os.urandom(8), dict.fromkeys(head.numbers, 0)
+            head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + lost
+            state.number, state.outputs = state.number + lost, []
+        self._behind_since = None
+        return head
+
+    def _give_up_commits(self, lost: int) -> None:
+        now, path = self._runtime.loop.time(), self.spec.name.journal.text
+        self._behind_since = self._behind_since or now
+        what = f"the broker has lost {lost} commits of {path}"
+        if now - self._behind_since < REPAIR_S:
+            raise StoreDamaged(what, fix="waiting for the node that made them", path=path, offset=0)
+        _log.error("%s, and no node has them; outputs may be repeated or missing", what)
+
+    def _counters_of(self, task: str) -> Mapping[str, int]:
+        holder = self._roster.holder(task)
+        return {} if holder is None else holder[1].counters

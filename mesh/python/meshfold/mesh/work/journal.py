@@ -1,0 +1,129 @@
+"""The journal of a task in one term: claim it, then commit. The order of the stored records decides who is fenced."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from typing import Final
+
+import msgspec
+from meshfold.consensus import Lease
+from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
+from meshfold.mesh.durable import DurableLog, Follower, Origin, Sections
+from meshfold.mesh.work.records import JournalState, Output, Record
+from meshfold.mesh.work.task import TaskSpec
+
+__all__ = ("Journal", "journal_bytes")
+
+#: Seconds that reading may make no progress, after which a stored record counts as lost.
+READ_S: Final = 5.0
+#: Records in a row that may be lost before the term ends.
+ATTEMPTS_MAX: Final = 4
+#: A snapshot follows after so many commits, or so many bytes if the state is smaller. This bounds the time of a takeover.
+CHANGES_MAX: Final = 128
+CHANGES_BYTES: Final = 1024 * 1024
+
+
+def journal_bytes(spec: TaskSpec) -> int:
+    """The space of a journal: a snapshot, changes of up to twice its size, the next snapshot, and their frames."""
+    return 4 * spec.state_bytes + CHANGES_BYTES
+
+
+class Journal:
+    """Writes records, and reads each of them back.
+
+    :param follower: reads the journal from its first record
+    """
+
+    def __init__(self, log: DurableLog, follower: Follower, spec: TaskSpec, lease: Lease) -> None:
+        self._log = log
+        self._follower = follower
+        self._spec = spec
+        self._lease = lease
+        self._route = spec.name.journal
+        self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
+        self._written = 0
+        self._changes, self._changes_bytes = CHANGES_MAX, 0
+        self.state = JournalState()
+        #: where the last snapshot is in the store; earlier records are not needed
+        self.snapshot_seq = 0
+
+    async def claim(self) -> None:
+        """Fence all earlier terms, and read what they have committed.
+
+        :raises Fenced: if a later term has begun
+        :raises StoreDamaged: if the broker does not keep the records
+        """
+        for _ in range(ATTEMPTS_MAX):
+            if await self._write(Record("claim", self._lease.token.number)):
+                return
+        raise self._not_kept()
+
+    def request_snapshot(self) -> None:
+        """Make the next commit a snapshot."""
+        self._changes = CHANGES_MAX
+
+    async def commit(self, parts: dict[str, bytes], outputs: list[Output]) -> None:
+        """Store a state with its outputs, in one write. When this returns, every later term finds them. Raises as `claim`.
+
+        :raises TooLarge: if they exceed `state_bytes`
+        """
+        size = sum(len(name) + len(data) for name, data in parts.items())
+        self._check_size(size + sum(len(one.meta) + len(one.payload) for one in outputs))
+        token, first = self._lease.token.number, self.state.number + 1
+        for number in range(first, first + ATTEMPTS_MAX):
+            if self._changes < CHANGES_MAX and self._changes_bytes < max(size, CHANGES_BYTES):
+                if await self._write(Record("change", token, number, self.state.changes(parts), outputs)):
+                    return
+                self.request_snapshot()
+            elif seq := await self._write(Record("snapshot", token, number, dict(parts), outputs)):
+                self.snapshot_seq, self._changes, self._changes_bytes = seq, 0, 0
+                return
+        raise self._not_kept()
+
+    def _check_size(self, size: int) -> None:
+        if size > self._spec.state_bytes:
+            raise TooLarge(
+                f"the state and outputs of {self._spec.name.election} have {size} bytes, above {self._spec.state_bytes}",
+                fix="raise state_bytes; the work then continues from its last commit",
+                item=self._spec.name.work,
+                size_bytes=size,
+                limit_bytes=self._spec.state_bytes,
+            )
+
+    def _not_kept(self) -> StoreDamaged:
+        path = self._route.text
+        return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
+
+    async def _write(self, record: Record) -> int:
+        """Append a record and read up to it. Return its place in the store, or 0 if it is not known to count."""
+        self._lease.check()
+        data = msgspec.msgpack.encode(record)
+        self._written += 1
+        self._changes += 1
+        self._changes_bytes += len(data)
+        with contextlib.suppress(StoreDamaged, TimeoutError):
+            batch = Sections(self._written, 1, b"", data)
+            seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
+            return seq if await self._read_back() else 0
+        return 0
+
+    async def _read_back(self) -> bool:
+        token = self._lease.token
+        while True:
+            async with asyncio.timeout(READ_S):
+                batch = await self._follower.next()
+            try:
+                counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=Record))
+            except msgspec.MsgspecError:
+                continue  # Not a record, for any term. If it was a commit, the next one is unreachable.
+            if self.state.token > token.number:
+                raise Fenced(
+                    f"another node has taken over {token.election}",
+                    name=token.election,
+                    token=token.number,
+                    highest=self.state.token,
+                )
+            if (batch.incarnation, batch.first_seq) == (self._origin.incarnation, self._written):
+                return counts

@@ -1,0 +1,160 @@
+"""The task that runs the operators which a function of the application installs."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+from meshfold._native import checkpoint_rows, known_routes, pack_event, published, push_events, restore
+from meshfold.core import Event, Graph, ManualClock, Route
+from meshfold.core.errors import WiringError
+from meshfold.core.operators.operator import folds_of, restore_operator
+from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
+
+__all__ = ("Build", "OperatorsTask", "Wiring", "singleton_spec")
+
+_log = logging.getLogger("meshfold.mesh")
+
+#: Installs operators in a graph.
+Build = Callable[[Graph], object]
+_OPERATOR: Final = "operator "
+_LATEST: Final = "latest "
+
+
+@dataclass(frozen=True, slots=True)
+class Wiring:
+    """A function that installs operators, and the routes that they use."""
+
+    build: Build
+    inputs: tuple[Route[Any], ...]
+    outputs: tuple[Route[Any], ...]
+    routes: tuple[Route[Any], ...]
+    #: returns further counters
+    measure: Callable[[Graph], Mapping[str, int]] | None = None
+
+    @classmethod
+    def of(cls, name: str, build: Build, outputs: Iterable[Route[Any]] | None) -> Wiring:
+        """Call the function on an empty graph, to see what it installs.
+
+        :raises WiringError: if it reads no route, or installs something whose state cannot be saved
+        """
+        if inspect.iscoroutinefunction(build):
+            raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
+        with Graph(clock=ManualClock()) as graph:
+            with graph.part("work") as part:
+                build(graph)
+            _refuse_queues(name, graph)
+            written = tuple(filter(_is_public, part.output_routes) if outputs is None else outputs)
+            inputs = tuple(r for r in part.input_routes if _is_public(r) and r not in written)
+            if not inputs:
+                raise WiringError(
+                    f"{name} reads no route",
+                    fix="install operators on the graph that the function gets",
+                    item=name,
+                )
+            return cls(build, inputs, written, tuple(known_routes(graph)))
+
+
+def _is_public(route: Route[Any]) -> bool:
+    return route.addr.layer not in ("internal", "ephemeral")
+
+
+def _refuse_queues(name: str, graph: Graph) -> None:
+    queued = {row.edge for row in graph.flow.credit()}
+    for edge in graph.flow.edges():
+        if edge.id in queued and edge.operator is None:
+            raise WiringError(
+                f"{edge.name} has a queue, whose events {name} would lose in a takeover",
+                fix="use operators and observers without `capacity`, or `node.queue`",
+                item=name,
+            )
+
+
+def singleton_spec(name: str, wiring: Wiring, state_bytes: int) -> TaskSpec:
+    """Return the only task of a singleton."""
+    return TaskSpec(
+        TaskName(name, "main"),
+        lambda context: OperatorsTask(context, wiring),
+        wiring.inputs,
+        wiring.outputs,
+        wiring.routes,
+        "a singleton",
+        state_bytes,
+    )
+
+
+class OperatorsTask(Task):
+    """Its state is that of each operator, by name, and the latest event of each route."""
+
+    def __init__(self, context: TaskContext, wiring: Wiring) -> None:
+        self._graph = context.graph
+        self._counters = context.counters
+        self._wiring = wiring
+        self._routes = {*wiring.routes, *wiring.outputs}
+        self._failures = 0
+        wiring.build(self._graph)
+        self._restore(context.saved)
+
+    def _restore(self, saved: Mapping[str, bytes]) -> None:
+        graph, operators = self._graph, self._graph.operators()
+        installed = dict(zip(_part_names(one.name for one in operators), operators, strict=True))
+        for name, data in saved.items():
+            if name in installed:
+                restore_operator(graph, installed[name].id, msgspec.msgpack.decode(data, type=list[bytes]))
+            elif name.startswith(_OPERATOR):
+                _log.warning("%s no longer has the %s, so its state is dropped", graph.name, name)
+        for route in self._routes:
+            if (event := saved.get(_LATEST + route.address)) is not None:
+                restore(graph, route, [event], 0)
+
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
+        """Deliver events to the operators."""
+        self._counters["read"] += len(events)
+        if refused := push_events(self._graph, route, events):
+            self._counters["refused"] += refused
+
+    def save(self) -> dict[str, bytes]:
+        """Return the state.
+
+        :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
+        """
+        graph = self._graph
+        rows = checkpoint_rows(graph, lambda number: [fold.save() for fold in folds_of(graph, number)])
+        named = zip(_part_names(name for name, _ in rows), rows, strict=True)
+        parts = {name: msgspec.msgpack.encode(states) for name, (_, states) in named if any(states)}
+        for route in known_routes(graph):
+            if route in self._routes and (event := graph.latest(route)) is not None:
+                parts[_LATEST + route.address] = pack_event(event)
+            elif route not in self._routes and published(graph, route):
+                raise WiringError(
+                    f"{graph.name} published on {route.text}, which is not one of its outputs",
+                    fix="list all output routes in `outputs`",
+                    item=route.text,
+                )
+        self._count()
+        return parts
+
+    def _count(self) -> None:
+        count, last = self._graph.failures()
+        if count > self._failures:
+            if count.bit_length() > self._failures.bit_length():
+                _log.warning("%s, failure %d: %s: %s", self._graph.name, count, *last[-1])
+            self._counters["failed"] += count - self._failures
+            self._failures = count
+        if self._wiring.measure is not None:
+            for name, value in self._wiring.measure(self._graph).items():
+                self._counters[name] = value
+
+
+def _part_names(operators: Iterable[str]) -> Iterator[str]:
+    """Name the state of each operator. Those with equal names are told apart by their order."""
+    seen: Counter[str] = Counter()
+    for name in operators:
+        seen[name] += 1
+        yield f"{_OPERATOR}{name} #{seen[name]}"

@@ -1,0 +1,66 @@
+"""The records of a journal, and the state that follows from them. No network, no clock."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+import msgspec
+
+__all__ = ("JournalState", "Output", "Record")
+
+
+class Output(msgspec.Struct, array_like=True, frozen=True):
+    """A batch of events for a route."""
+
+    address: str
+    first_seq: int
+    count: int
+    meta: bytes
+    payload: bytes
+
+
+class Record(msgspec.Struct, array_like=True, frozen=True):
+    """A claim, or a commit: a `snapshot` with all parts of the state, or a `change` of the commit before it."""
+
+    kind: Literal["claim", "snapshot", "change"]
+    token: int
+    number: int = 0
+    #: None removes a part
+    parts: dict[str, bytes | None] = {}
+    outputs: list[Output] = []
+
+
+@dataclass(slots=True)
+class JournalState:
+    """The last commit that counts."""
+
+    #: the highest token so far
+    token: int = 0
+    number: int = 0
+    parts: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    outputs: list[Output] = field(default_factory=list[Output])
+    #: the highest number of a commit that could not be applied, because one before it is missing
+    unreachable: int = 0
+
+    def apply(self, record: Record) -> bool:
+        """Take the next record of the journal. Return whether it counts."""
+        if record.token < self.token:
+            return False
+        self.token = record.token
+        if record.kind == "claim":
+            return True
+        if record.number <= self.number:
+            return False
+        if record.kind == "change" and record.number != self.number + 1:
+            self.unreachable = max(self.unreachable, record.number)
+            return False
+        parts = record.parts if record.kind == "snapshot" else {**self.parts, **record.parts}
+        self.parts = {name: data for name, data in parts.items() if data is not None}
+        self.number, self.outputs = record.number, record.outputs
+        return True
+
+    def changes(self, parts: dict[str, bytes]) -> dict[str, bytes | None]:
+        """Return what a record must contain so that the state has these parts."""
+        names = self.parts.keys() | parts.keys()
+        return {name: parts.get(name) for name in names if parts.get(name) != self.parts.get(name)}

@@ -1,0 +1,93 @@
+"""What the candidates of a work know about each other. They exchange their reports through the voters."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from meshfold.mesh.records import convert
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.work.placement import place
+
+__all__ = ("Roster", "TaskReport")
+
+#: Timeout of a report, in seconds.
+ASK_S: Final = 1.0
+#: Equal answers in a row before tasks are handed over. A new leader of the voters does not know all candidates at first.
+STABLE_ROUNDS: Final = 3
+
+
+class TaskReport(msgspec.Struct, array_like=True, frozen=True):
+    """What a candidate says about one task."""
+
+    #: of the lease under which it runs the task; 0 if it does not
+    token: int
+    #: number of the last commit that it has in memory
+    commit: int
+    #: whether it found that the journal has lost commits
+    behind: bool
+    #: as of that commit
+    counters: dict[str, int]
+
+
+class _Answer(msgspec.Struct):
+    reports: dict[str, bytes]
+
+
+class Roster:
+    """The last reports of all candidates that declare the same tasks."""
+
+    def __init__(self, voters: VoterClient, node: str, tasks: Sequence[TaskName]) -> None:
+        self._voters = voters
+        self._node = node
+        self._tasks = tasks
+        self._reports: dict[str, dict[str, TaskReport]] = {}
+        self._placed: dict[str, str] = {}
+        self._rounds = 0
+        #: the highest commit of each task that a candidate has reported, even one that is gone
+        self.highest = {name.task: 0 for name in tasks}
+
+    async def exchange(self, own: dict[str, TaskReport], ttl_s: float) -> None:
+        """Send our report, and take those of the others. Raises as `VoterClient.ask_once`."""
+        args = {
+            "work": self._tasks[0].work,
+            "ttl_ms": int(ttl_s * 1000),
+            "report": msgspec.msgpack.encode(own),
+        }
+        answer = convert(await self._voters.ask_once("work_roster", args, ASK_S), _Answer)
+        reports: dict[str, dict[str, TaskReport]] = {}
+        for node, raw in answer.reports.items():
+            # A candidate whose report does not fit gets no tasks from us.
+            with contextlib.suppress(msgspec.MsgspecError):
+                report = msgspec.msgpack.decode(raw, type=dict[str, TaskReport])
+                if report.keys() == own.keys():
+                    reports[node] = report
+        self._rounds += 1
+        if reports.keys() != self._reports.keys():
+            self._placed, self._rounds = place([name.election for name in self._tasks], reports), 1
+        self._reports = reports
+        for report in reports.values():
+            for task, one in report.items():
+                self.highest[task] = max(self.highest[task], one.commit)
+
+    @property
+    def stable(self) -> bool:
+        """Whether the candidates have been the same for a while."""
+        return self._rounds >= STABLE_ROUNDS
+
+    def is_ours(self, name: TaskName) -> bool:
+        """Whether this node should campaign for a task. All do for an only task, so that it never moves without need."""
+        if len(self._tasks) == 1 or self._placed.get(name.election) == self._node:
+            return True
+        # A journal that has lost commits is repaired by the node that has them in memory.
+        reports = {node: report[name.task] for node, report in self._reports.items()}
+        behind = any(one.behind for one in reports.values())
+        return behind and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
+
+    def holder(self, task: str) -> tuple[str, TaskReport] | None:
+        """The node that runs a task, with its report."""
+        running = [(node, report[task]) for node, report in self._reports.items() if report[task].token]
+        return max(running, key=lambda row: row[1].token, default=None)

@@ -1,0 +1,48 @@
+"""All work that a node has declared."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from typing import Final
+
+from meshfold.core.errors import WiringError
+from meshfold.mesh.durable import DurableLog, Retention
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
+from meshfold.mesh.work.work import Work
+
+__all__ = ("Works",)
+
+STATE_BYTES_MIN: Final = 1024 * 1024
+
+
+class Works:
+    """Starts work, and closes it with the node."""
+
+    def __init__(self, runtime: Runtime, log: DurableLog, voters: VoterClient) -> None:
+        self._runtime = runtime
+        self._log = log
+        self._voters = voters
+        self._lock = threading.Lock()
+        self._works: dict[str, Work] = {}
+
+    def start(self, specs: Sequence[TaskSpec], lease_s: float, keep: Retention) -> Work:
+        """Become a candidate for the tasks of a work. Raises as `Node.singleton`."""
+        name = specs[0].name.work
+        if not all(STATE_BYTES_MIN <= spec.state_bytes <= STATE_BYTES_MAX for spec in specs):
+            raise WiringError(
+                f"state_bytes of {name} is out of range", fix="use 1 to 60 MiB", item="state_bytes"
+            )
+        with self._lock:
+            self._works = {known: work for known, work in self._works.items() if work.state != "closed"}
+            if name in self._works:
+                raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
+            self._works[name] = Work(self._runtime, self._log, self._voters, specs, lease_s, keep)
+            return self._works[name]
+
+    async def close(self) -> None:
+        """Hand all work over to other nodes."""
+        await asyncio.gather(*(work.close() for work in self._works.values() if work.state != "closed"))

@@ -1,0 +1,112 @@
+"""Work queues over a real server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+
+import pytest
+from meshfold.core import MailboxDescriptor, Schema, route
+from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.queues.messages import LeaseQuery
+from meshfold.security import Capability
+from waiting import WAIT_S, until
+from working import LEASE_S, collect, worker
+
+JOBS = route("hub", "in", "jobs", schema=Schema.int())
+DONE = route("line", "out", "done", schema=Schema.int())
+POISON = route("line", "out", "poison", schema=Schema.int())
+
+
+async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
+    rules = MailboxDescriptor(4, "mpmc_unique", lease=600.0)
+    mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.work.squares.>"))
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish_many(JOBS, list(range(20)))
+        first = a.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
+        async with hub.queue("squares", JOBS, results=DONE, host=False).consumer() as consumer:
+            slow, done = await consumer.areceive(), collect(hub, DONE)
+            second = b.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
+            await first.close()
+            async for job in consumer:
+                job.ack(job.value**2)
+                if job.value == 19:
+                    break
+            await slow.ack(0)
+        await until(lambda: len(done) >= 20)
+        assert [one.value for one in done] == [at**2 for at in range(1, 20)] + [0]
+        assert done[-1].parents == [slow.id] and done[-1].trace == slow.event.trace
+        (group,) = (await second.snapshot(WAIT_S)).groups
+        assert (group.acks, group.redeliveries) == (20, 0)
+
+
+async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(JOBS, contract="at_least_once")
+        event, rules = hub.graph.publish(JOBS, 1), MailboxDescriptor(8, "mpmc_unique", max_attempts=2)
+        queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"])
+        printer = queue.consumer()
+        for _ in range(2):
+            with pytest.raises(OSError), await printer.areceive():
+                raise OSError("no paper")
+        poison = collect(hub, POISON)
+        await until(lambda: poison)
+        assert poison[0].operator == "orders poison: print, attempt 2: OSError: no paper"
+        await (await queue.consumer("bill").areceive()).ack()
+        assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
+        again = await printer.areceive()
+        assert (again.id, again.attempt) == (event.id, 1)
+        await again.ack()
+        assert (await queue.snapshot(WAIT_S)).depth == 0
+
+
+async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish(JOBS, 1)
+        queue = a.queue("slow", JOBS, MailboxDescriptor(lease=0.2, max_attempts=1000), results=DONE)
+        consumer = queue.consumer()
+        late, again = await consumer.areceive(), await asyncio.to_thread(consumer.receive, WAIT_S)
+        assert again is not None and "DELIVERY_DUPLICATED" in again.event.taints
+        with pytest.raises(LeaseExpired):
+            await late.ack(1)
+        assert "published" not in (await queue.snapshot(WAIT_S)).counters
+
+
+async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        with pytest.raises(WiringError, match="no group"):
+            await a.queue("jobs", JOBS).consumer("unknown").areceive()
+        with pytest.raises(SchemaMismatch):
+            await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
+        host = hub.session.failover.queues.host_of("jobs")
+        with pytest.raises(GrantDenied):
+            await host.ask("queue_lease", LeaseQuery("jobs", "consumers", "thief", b"", 1, 0, b""), WAIT_S)
+        with pytest.raises(GrantDenied):
+            await host.redrive(None, WAIT_S)
+
+
+async def meshfold_queue(*args: str, code: int = 0) -> str:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "meshfold.mesh", "queue", *args, stdout=asyncio.subprocess.PIPE
+    )
+    out, _ = await process.communicate()
+    assert process.returncode == code
+    return out.decode()
+
+
+@pytest.mark.slow
+async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish(JOBS, 1)
+        job = await a.queue("line/jobs", JOBS, lease=LEASE_S).consumer().areceive()
+        await job.nack(retryable=False, reason="no paper")
+        assert (await meshfold_queue("ls")).splitlines()[1].split() == ["line/jobs", "a", "0", "1", "0", "1"]
+        assert f"{job.id}  consumers, attempt 1: no paper" in await meshfold_queue("show", "line/jobs")
+        await meshfold_queue("redrive", "line/jobs", "--job", "other", code=1)
+        assert json.loads(await meshfold_queue("redrive", "line/jobs", "--json"))["redriven"] == 1

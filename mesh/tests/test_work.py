@@ -1,0 +1,172 @@
+"""Singletons, partitions and joins over a real server. `tools/kill_workers.py` does the same with processes that are killed."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from typing import Any
+
+import pytest
+from meshfold.consensus import Lease
+from meshfold.core import Graph, JoinInput, Schema, field, route, value
+from meshfold.core.errors import GrantDenied, WiringError
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.work.term import Term
+from waiting import WAIT_S, until
+from working import LEASE_S, collect, worker
+
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
+TOTALS = route("line", "out", "totals", schema=Schema.int())
+ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"))
+PRICES = route("hub", "in", "prices", schema=ORDERS.schema)
+
+
+def add_up(graph: Graph) -> None:
+    graph.pipe(NUMBERS).scan(lambda total, one: total + one, 0).into(TOTALS)
+
+
+@pytest.mark.parametrize("sent", [False, True])
+async def test_outputs_of_the_last_commit_arrive_once(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, sent: bool
+) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        first = await a.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        second = await b.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        assert (first.running, second.running) == (("main",), ())
+        term, stuck = first.term("main"), asyncio.Event()
+
+        async def hang(outputs: Any) -> None:
+            if outputs:
+                await vars(Term)["_publish"](term, outputs if sent else [])
+                stuck.set()
+                await asyncio.Event().wait()
+
+        monkeypatch.setattr(term, "_publish", hang)
+        totals, cause = collect(hub, TOTALS), hub.graph.publish(NUMBERS, 1)
+        await until(stuck.is_set)
+        hub.graph.publish(NUMBERS, 2)
+        await first.close()
+        await until(lambda: len(totals) >= 2)
+        assert [(one.seq, one.value) for one in totals] == [(1, 1), (2, 3)]
+        assert len({(one.producer, one.incarnation) for one in totals}) == 1
+        assert totals[0].parents == [cause.id]
+        assert term is not None and totals[0].guards == [f"fence {term.lease.token}"] != totals[1].guards
+
+
+async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Lease, "_lose", lambda self: None)
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        first = a.singleton("totals", lease=LEASE_S)(
+            lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
+        )
+        term = (await first.ready(WAIT_S)).term("main")
+        assert term is not None
+        await term.commit()
+        await a.session.electorate.resign(term.lease.token)
+        second, totals = b.singleton("totals", lease=LEASE_S)(add_up), collect(hub, TOTALS)
+        await until(lambda: second.running)
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: not first.running)
+        hub.graph.publish(NUMBERS, 2)
+        await until(lambda: len(totals) >= 2)
+        assert [one.value for one in totals] == [1, 3]
+
+
+async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        with pytest.raises(GrantDenied, match="state.internal.work.totals.>"):
+            hub.singleton("totals")(add_up)
+        with pytest.raises(GrantDenied):
+            await hub.election("work/totals/main").campaign()
+        work = await a.partitioned("totals", route=NUMBERS, partitions=1)(add_up).ready(WAIT_S)
+        hub.share(NUMBERS, contract="at_least_once")
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: work.tasks()[0].counters.get("no_key") == 1)
+        await work.close()
+        with pytest.raises(WiringError, match="1 partitions"):
+            await a.partitioned("totals", route=NUMBERS, partitions=2)(add_up).ready(WAIT_S)
+
+
+@pytest.mark.parametrize("mirrored", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, mirrored: bool) -> None:
+    left = JoinInput(ORDERS, key=field("article"))
+    right = JoinInput(
+        PRICES, key=field("article"), materialized=not mirrored, mirrored=mirrored, bounded=True
+    )
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        plans = [node.plan_join("bills", left, right, partitions=3) for node in (a, b)]
+        works = [plan.install(value[0]["count"] * value[1]["price"], TOTALS) for plan in plans]
+        prices = hub.share(PRICES, contract="at_least_once")
+        hub.share(ORDERS, contract="at_least_once")
+        hub.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
+        await prices.reached("durable", timeout=WAIT_S)
+        await until(lambda: [len(work.running) for work in works] == [2, 2])
+        totals = collect(hub, TOTALS)
+        hub.graph.publish_many(ORDERS, [{"article": 7, "count": 1}] * 30)
+        await until(lambda: len(totals) == 30)
+        await works[0].close()
+        hub.graph.publish_many(ORDERS, [{"article": at, "count": 100} for at in range(10)])
+        await until(lambda: len(totals) >= 40 and plans[1].explain().items == 40)
+        assert sorted(one.value for one in totals) == sorted([7] * 30 + list(range(0, 1000, 100)))
+        told = plans[1].explain()
+        assert told.kind == ("broadcast_mirror" if mirrored else "lookup")
+        assert told.hot_key_frequency == 31 / 40 and told.skew > 2
+
+
+@pytest.mark.slow
+async def test_a_backlog_larger_than_an_inbox_loses_nothing(mesh: LocalMesh) -> None:
+    blobs = route("hub", "in", "blobs", schema=Schema.bytes())
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        shared = hub.share(blobs, contract="at_least_once")
+        hub.graph.publish_many(blobs, [bytes(10_000 + at) for at in range(2000)])
+        await shared.reached("durable", timeout=WAIT_S)
+        declare = a.partitioned("sizes", route=blobs, by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
+        await declare(lambda graph: graph.pipe(blobs).map(len).into(TOTALS)).ready(WAIT_S)
+        sizes = collect(hub, TOTALS)
+        await until(lambda: sizes and sizes[-1].value == 11_999)
+        assert [one.value for one in sizes] == list(range(10_000, 12_000))
+
+
+@pytest.mark.slow
+async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        works = [await node.singleton("totals")(add_up).ready(WAIT_S) for node in (a, b)]
+        totals = collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: totals and all(work.tasks()[0].counters.get("read") for work in works))
+        assert mesh.server is not None
+        mesh.server.stop()
+        shutil.rmtree(next(mesh.state_dir.rglob("jetstream")))
+        await until(lambda: not any(work.running for work in works))
+        mesh.restart_server()
+        hub.graph.publish(NUMBERS, 2)
+        await until(lambda: len(totals) >= 2)
+        await next(work for work in works if work.running).close()
+        hub.graph.publish(NUMBERS, 3)
+        await until(lambda: len(totals) >= 3)
+        assert [one.value for one in totals] == [1, 3, 6]
+
+
+@pytest.mark.slow
+async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("operator") as operator:
+        hub.share(NUMBERS, contract="at_least_once")
+        first = await a.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: totals)
+        term = vars(first.term("main"))
+        before = term["_trimmed_seq"]
+        await operator.session.voter_client.ask("key_rotate", {"route": ">"}, WAIT_S)
+        await until(lambda: term["_trimmed_seq"] > before)
+        await first.close()
+        async with worker(mesh, "b") as b:
+            await b.singleton("totals")(add_up).ready(WAIT_S)
+            hub.graph.publish(NUMBERS, 2)
+            await until(lambda: len(totals) >= 2)
+        assert [one.value for one in totals] == [1, 3]

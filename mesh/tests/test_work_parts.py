@@ -1,0 +1,200 @@
+"""The state machines of work and queues, without a network: a takeover is a new task from the saved state."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from typing import Any
+
+import pytest
+from meshfold._native import batch_events, unpack_events
+from meshfold.consensus import Token
+from meshfold.core import Event, Graph, MailboxDescriptor, ManualClock, Route, Schema, mean, route
+from meshfold.core.errors import WiringError
+from meshfold.mesh.queues.messages import LeaseQuery, Outcome, SettleQuery
+from meshfold.mesh.queues.queue_task import QueueTask, queue_spec
+from meshfold.mesh.queues.settings import QueueSettings
+from meshfold.mesh.work.operators_task import Build, Wiring, singleton_spec
+from meshfold.mesh.work.placement import place
+from meshfold.mesh.work.records import JournalState, Record
+from meshfold.mesh.work.task import TaskSpec
+from meshfold.mesh.work.task_graph import Head, TaskGraph
+
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int())
+MEANS = route("line", "out", "means", schema=Schema.float())
+TOTALS = route("line", "out", "totals", schema=Schema.int())
+ALARMS = route("line", "out", "alarms", schema=Schema.str())
+
+
+class Host:
+    """Runs a task, and collects its committed outputs."""
+
+    def __init__(self, spec: TaskSpec) -> None:
+        self.spec, self.clock = spec, ManualClock(10**18)
+        self.parts: dict[str, bytes] = {}
+        self.out: dict[Route[Any], list[Event[Any]]] = {r: [] for r in spec.outputs}
+        self.take_over()
+        self.commit()
+
+    def take_over(self) -> None:
+        head = Head.of(self.spec, self.parts, self.clock.now()[0])
+        self.graph = TaskGraph(self.spec, head, self.parts, self.clock, lambda task: {})
+
+    def commit(self, after_s: float = 0.0) -> None:
+        self.clock.advance(after_s)
+        self.graph.advance()
+        self.parts, outputs = self.graph.capture(b"", Token("work", 1))
+        origin = self.graph.origin
+        for r, events in self.out.items():
+            for one in (one for one in outputs if one.address == r.address):
+                events += batch_events(r, one.meta, one.payload, origin.producer, origin.incarnation, ())
+
+    @property
+    def queue(self) -> QueueTask:
+        assert isinstance(self.graph.task, QueueTask)
+        return self.graph.task
+
+
+def singleton(build: Build) -> TaskSpec:
+    return singleton_spec("test", Wiring.of("test", build, None), 1 << 20)
+
+
+def test_a_record_after_a_later_claim_does_not_count() -> None:
+    state = JournalState()
+    assert state.apply(Record("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
+    assert state.apply(Record("claim", 2))
+    assert not state.apply(Record("snapshot", 1, 2, {"a": b"deposed"}))
+    assert state.apply(Record("change", 2, 2, state.changes({"a": b"1", "c": b"2"})))
+    assert not state.apply(Record("change", 2, 4, {"a": b"after a gap"}))
+    assert (state.parts, state.number, state.unreachable) == ({"a": b"1", "c": b"2"}, 2, 4)
+
+
+@pytest.mark.parametrize("nodes", range(1, 8))
+def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
+    tasks, names = [str(at) for at in range(65)], [f"n{at}" for at in range(nodes + 1)]
+    before, after = place(tasks, names[:-1]), place(tasks, names[::-1])
+    loads = Counter(after.values())
+    assert len(after) == 65 and max(loads.values()) - min(loads[name] for name in names) <= 1
+    assert sum(before[task] != after[task] for task in tasks) <= 2 * max(loads.values())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
+    def build(graph: Graph) -> None:
+        graph.pipe(NUMBERS).window(width=10, aggregate=mean()).into(MEANS)
+        graph.pipe(NUMBERS).start_with(7).scan(lambda total, one: total + one, 0).into(TOTALS)
+
+    chance, host, alone = random.Random(seed), Host(singleton(build)), Graph(name="hub")
+    expected: dict[Route[Any], list[Event[Any]]] = {MEANS: [], TOTALS: []}
+    for r, found in expected.items():
+        alone.observe(r, found.append)
+    build(alone)
+    events = [alone.publish(NUMBERS, at, time=at, key=chance.choice("ab")) for at in range(1, 400)]
+    while events:
+        count = chance.randint(1, 9)
+        host.graph.task.take(NUMBERS, events[:count])
+        if committed := chance.random() < 0.7:
+            host.commit()
+            del events[:count]
+        if not committed or chance.random() < 0.5:
+            host.take_over()
+    for r, found in expected.items():
+        rows = [[(one.seq, one.key, one.value, one.parents) for one in run] for run in (found, host.out[r])]
+        assert rows[0] == rows[1] != []
+
+
+def test_a_takeover_neither_raises_nor_repeats_an_alarm() -> None:
+    host = Host(singleton(lambda graph: graph.watchdog(NUMBERS, ALARMS, after=10.0)))
+    host.commit(6.0)
+    host.clock.advance(3600)
+    host.clock.set_wall(5)
+    host.take_over()
+    host.commit(3.0)
+    assert not host.out[ALARMS]
+    host.commit(2.0)
+    assert len(host.out[ALARMS]) == 1
+    host.take_over()
+    host.commit(60.0)
+    assert len(host.out[ALARMS]) == 1
+
+
+def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order() -> None:
+    rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"))
+
+    def old(graph: Graph) -> None:
+        graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
+
+    host, source = Host(singleton(old)), Graph()
+    host.graph.task.take(rows, [source.publish(rows, [1, 2])])
+    host.commit()
+    host.spec = singleton(lambda graph: (graph.connect(NUMBERS, TOTALS), old(graph)))
+    host.take_over()
+    host.graph.task.take(rows, [source.publish(rows, [4])])
+    host.commit()
+    assert [one.value for one in host.out[TOTALS]] == [3, 7]
+
+
+def test_wiring_that_would_lose_events_is_refused() -> None:
+    with pytest.raises(WiringError, match="has a queue"):
+        singleton(lambda graph: graph.observe(NUMBERS, print, capacity=8))
+    with pytest.raises(WiringError, match="reads no route"):
+        singleton(lambda graph: None)
+    host = Host(singleton(lambda graph: graph.observe(NUMBERS, lambda event: graph.publish(TOTALS, 1))))
+    host.graph.task.take(NUMBERS, [Graph().publish(NUMBERS, 1)])
+    with pytest.raises(WiringError, match="not one of its outputs"):
+        host.commit()
+
+
+@pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair"])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: Any, seed: int) -> None:
+    rules = MailboxDescriptor(256, "mpmc_unique", ordering, lease=2.0, max_attempts=3, backoff=0.25)
+    chance = random.Random(seed)
+    host = Host(queue_spec(QueueSettings.of("test", NUMBERS, rules, TOTALS, None, None)))
+    alone = Graph(clock=host.clock)
+    box = alone.mailbox("test", rules, schema=Schema.int())
+    consumer, acked, after = box.consumer(), list[int](), 0
+    for at in range(150):
+        key, qos = chance.choice("abc"), chance.randrange(3)
+        box.publish(at, key=key, qos=qos)
+        host.queue.take(NUMBERS, [alone.publish(NUMBERS, at, key=key, qos=qos)])
+    who, incarnation = ("test", "consumers", "one"), host.graph.origin.incarnation
+    while box.snapshot().depth:
+        host.commit(0.125)
+        query = LeaseQuery(*who, b"", 1, after, incarnation)
+        host.queue.join(query)
+        expected, leased = consumer.receive_nowait(), host.queue.lease(query)
+        host.commit()
+        host.take_over()
+        assert host.queue.lease(query) == leased and bool(leased.leases) == (expected is not None)
+        if expected is None:
+            continue
+        (job,), ((after, attempt, _),) = unpack_events(NUMBERS, leased.jobs), leased.leases
+        assert (job.value, job.taints, attempt) == (expected.value, expected.event.taints, expected.attempt)
+        if (luck := chance.random()) < 0.1:
+            continue
+        if luck < 0.5:
+            expected.nack()
+        else:
+            expected.ack()
+            acked.append(job.value)
+        outcome = Outcome(after, "retry" if luck < 0.5 else "ack", job.payload)
+        assert host.queue.settle(SettleQuery(*who[:2], "other", incarnation, after, [outcome])) == [after]
+        for _ in range(2):
+            assert host.queue.settle(SettleQuery(*who, incarnation, after, [outcome])) == []
+            host.commit()
+            host.take_over()
+    assert [one.value for one in host.out[TOTALS]] == acked
+    assert host.queue.snapshot("a").dead == 150 - len(acked) > 0
+
+
+def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> None:
+    host, source = Host(queue_spec(QueueSettings.of("test", ALARMS, None, None, None, None))), Graph()
+    host.queue.take(ALARMS, [source.publish(ALARMS, text) for text in ("x" * 300_000, "small")])
+    for attempt, member in enumerate(("dies", "next"), 1):
+        query = LeaseQuery("test", "consumers", member, b"", 5, 0, b"")
+        host.queue.join(query)
+        assert [row[1] for row in host.queue.lease(query).leases] == [attempt]
+        host.commit(7.0)
+    assert "lazy payload" in host.queue.snapshot("a").dead_letters[0].reason
+    assert host.queue.redrive("request", None) == 0

@@ -1,0 +1,31 @@
+"""Helpers for tests of work that fails over."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from meshfold.core import Event, Route
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Node
+from meshfold.mesh.local import LocalMesh
+from meshfold.security import Capability
+
+T = TypeVar("T")
+#: Leases do not end by themselves, however busy the machine is.
+LEASE_S = 30.0
+
+
+def worker(mesh: LocalMesh, name: str) -> Node:
+    """A node that may run any work, and publish the routes of `line`."""
+    mesh.grant(
+        name, *(Capability(Action.OWN, one) for one in ("state.internal.work.>", "read.logical.line.>"))
+    )
+    return mesh.node(name)
+
+
+def collect(node: Node, r: Route[T]) -> list[Event[T]]:
+    """A list that gets all stored events of a route."""
+    events: list[Event[T]] = []
+    node.graph.observe(r, events.append)
+    node.read(r, since="first")
+    return events
