@@ -23,20 +23,25 @@ FROM ${BASE} AS environment
 RUN python3 -m venv /opt/meshfold
 COPY requirements/run.txt /tmp/run.txt
 RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r /tmp/run.txt
-COPY --from=wheels /dist /tmp/dist
+COPY --from=wheels /dist /src/Cargo.lock /src/tools/sbom.py /tmp/dist/
 RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --no-deps /tmp/dist/*.whl \
     && /opt/meshfold/bin/python -m compileall -q /opt/meshfold/lib \
     && /opt/meshfold/bin/pip uninstall --yes --quiet pip setuptools \
-    && mkdir -m 0700 /var/lib/meshfold /broker
+    && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock >/opt/meshfold/sbom.cdx.json
+
+# Remove debug information. The result is one tree, because COPY does not keep the mode of the folder that it is given.
+FROM ${BUILDER} AS files
+COPY --from=environment /opt/meshfold /files/opt/meshfold
+# Any user can create the state folder. `meshfold init --server-config` can write the configuration of a NATS server to /broker.
+RUN cd /files/opt/meshfold \
+    && strip bin/nats-server lib/*/site-packages/zstandard/*.so lib/*/site-packages/cryptography/hazmat/bindings/*.so \
+    && mkdir -p -m 1777 /files/var/lib/meshfold /files/broker
 
 FROM ${BASE}
 LABEL org.opencontainers.image.title="meshfold" \
     org.opencontainers.image.description="A node of a Meshfold mesh" \
     org.opencontainers.image.licenses="Apache-2.0"
-COPY --from=environment /opt/meshfold /opt/meshfold
-COPY --from=environment --chown=65532:65532 /var/lib/meshfold /var/lib/meshfold
-# `meshfold init --server-config` can write the configuration of a NATS server here. A new volume gets the owner of this folder.
-COPY --from=environment --chown=65532:65532 /broker /broker
+COPY --from=files /files /
 ENV PATH=/opt/meshfold/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
