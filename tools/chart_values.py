@@ -112,7 +112,12 @@ def schema(source: str) -> str:
     node = dict(json_schema()["$defs"]["NodeSettings"])
     properties = {key: one for key, one in node["properties"].items() if key not in SET_BY_CHART}
     document["$defs"]["config"] = {"type": "object", "properties": properties, "additionalProperties": False}
-    return json.dumps(document, indent=2) + "\n"
+    # A list or a map of plain values takes one line.
+    text = json.dumps(document, indent=2)
+    return (
+        re.sub(r"[{\[]\n(?:.*[^{\[\n]\n)*? *[}\]]", lambda found: json.dumps(json.loads(found[0])), text)
+        + "\n"
+    )
 
 
 def main(arguments: list[str], root: Path = ROOT) -> int:

@@ -8,6 +8,12 @@ fullnameOverride: ""
 # -- Labels of all objects.
 commonLabels: {}
 
+global:
+  # -- Registry of all images. It takes precedence over `image.registry`.
+  imageRegistry: ""
+  # -- Names of secrets for pulling images, in addition to `image.pullSecrets`.
+  imagePullSecrets: []
+
 image:
   # -- Registry of the image, such as `registry.example`.
   registry: ""
@@ -30,17 +36,19 @@ mesh:
   # -- Name of the mesh: a-z, 0-9 and -, at most 48 characters.
   name: mesh
   root:
-    # -- Secret with the passphrase that encrypts the root key of the mesh. Required.
+    # -- Secret with the passphrase that encrypts the root key of the mesh. Empty: a passphrase is generated, in a secret that stays after `helm uninstall`.
     existingSecret: ""
     # -- Key of the passphrase in that secret.
     passphraseKey: passphrase
 
 broker:
-  # -- URL of the NATS server, or several URLs separated by commas. Empty: the server that `nats.enabled` installs.
+  # -- URL of your NATS server, or several URLs separated by commas. Empty: the chart installs NATS.
   url: ""
+  # -- URL at which machines outside the cluster reach NATS. `meshfold invite` writes it into tokens.
+  externalUrl: ""
   auth:
-    # -- How nodes log in to the NATS server: `mesh`, `creds`, `token`, `user`, `nkey`, or `none` (only with `dev.enabled`). For `mesh`, the server must use the configuration that `meshfold init` writes.
-    method: token
+    # -- How nodes log in to the NATS server: `mesh`, `creds`, `token`, `user`, `nkey`, or `none` (only with `dev.enabled`). For `mesh`, the server must use the accounts of the mesh. Empty: `token` if `existingSecret` is set, else `mesh`.
+    method: ""
     # -- Secret with the login. Required for every method except `mesh` and `none`.
     existingSecret: ""
     # -- Key of the creds file in that secret.
@@ -63,32 +71,32 @@ broker:
     # -- Key of the private key of the client certificate in that secret.
     keyKey: ""
 
-# Values of the NATS chart, which is a dependency. The defaults make its server accept the token of `broker.auth`.
+# The NATS servers that the chart installs if `broker.url` is empty: one with one voter, else three. They use the image of the nodes.
 nats:
-  # -- Install a NATS server together with the mesh.
-  enabled: false
-  config:
-    merge:
-      # -- The token that the installed server accepts. The variable is defined below.
-      authorization: {token: << $MESHFOLD_BROKER_TOKEN >>}
-  container:
-    env:
-      # -- Where the installed server reads the token. Use the same secret as in `broker.auth.existingSecret`.
-      MESHFOLD_BROKER_TOKEN: {valueFrom: {secretKeyRef: {name: meshfold-broker, key: token}}}
+  # -- Size of each server's volume, for durable routes. The other settings of the volume are those of the voters.
+  storageSize: 8Gi
+  # -- How often a server syncs durable routes to disk: a duration, or `always`.
+  syncInterval: 1s
+  # -- Resource requests and limits of each server.
+  resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
+  # -- Additional lines of the servers' configuration.
+  extraConfig: ""
+  service:
+    # -- Type of the service for clients: ClusterIP, NodePort or LoadBalancer.
+    type: ClusterIP
+    # -- Annotations of that service.
+    annotations: {}
 
-# The nodes for the control log. Pod 0 creates the mesh and stores the log. Further pods join with tokens.
+# The nodes that keep the control log. NATS servers are placed by the same rules.
 voters:
-  # -- Number of pods: 1, 3, 5 or 7. The control log currently has one voter, pod 0. Further pods are ordinary members.
+  # -- Number of voters: 1, 3, 5 or 7. With 3 or more, the mesh survives the loss of any pod, Kubernetes node or volume.
   replicas: 1
   # -- App that the voters run: `sampler`, `reader`, or `package.module:function`.
   app: ""
   # -- Routes that the voters read from the mesh.
   read: []
-  joinTokens:
-    # -- Secret with a join token for each pod except pod 0. Each key is the name of a pod. Required for more than one replica.
-    existingSecret: ""
   persistence:
-    # -- Store keys, identity and control log on a volume. It can be disabled only with `dev.enabled`.
+    # -- Store keys, identity and control log, and the data of NATS, on volumes. It can be disabled only with `dev.enabled`.
     enabled: true
     # -- Storage class of the volumes. Empty: the default of the cluster.
     storageClass: ""
@@ -111,21 +119,34 @@ voters:
   # -- Labels of the voters' pods.
   podLabels: {}
 
-# Nodes that run apps and store nothing.
-workers:
-  # -- Run workers.
-  enabled: false
+# -- Kinds of workers: nodes that run apps and store nothing. Each item has a `name`, and any values of `workerDefaults`.
+workers: []
+
+# The values of a kind of workers, unless its item in `workers` sets them.
+workerDefaults:
   # -- Number of workers if autoscaling is disabled.
   replicas: 2
   # -- App that the workers run: `sampler`, `reader`, or `package.module:function`.
   app: reader
   # -- Routes that the workers read from the mesh.
   read: []
-  joinToken:
-    # -- Secret with a fleet token, which `meshfold invite NAME --uses N` creates. Each pod joins with a name of its own. Required for workers.
-    existingSecret: ""
-    # -- Key of the token in that secret.
-    key: token
+  # -- Owners of the routes that the workers may publish, besides their own names. `kiln` allows `kiln/...`.
+  owns: []
+  # -- Values that replace those of `image`, for an image with your app.
+  image: {}
+  # -- Environment variables of the workers.
+  env: []
+  # -- Update strategy of the Deployment.
+  strategy: {}
+  # -- Affinity of the workers.
+  affinity: {}
+  service:
+    # -- Ports of a service for the app, such as `[{name: web, port: 80, targetPort: 8000}]`. Empty: there is no service.
+    ports: []
+    # -- Type of that service: ClusterIP, NodePort or LoadBalancer.
+    type: ClusterIP
+    # -- Annotations of that service.
+    annotations: {}
   # -- Resource requests and limits of each worker.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
   autoscaling:
@@ -133,7 +154,7 @@ workers:
     enabled: false
     # -- Smallest number of workers.
     minReplicas: 2
-    # -- Largest number of workers. The token needs one use for each worker, and one more for each pod that replaces another.
+    # -- Largest number of workers.
     maxReplicas: 10
     # -- Target CPU usage, in percent of the request.
     targetCPUUtilizationPercentage: 75
@@ -156,7 +177,7 @@ health:
   port: 8080
 
 probes:
-  # -- Startup probe. With 90 attempts every 2 s, a node has three minutes to join the mesh.
+  # -- Startup probe. It succeeds when the process answers. A node that waits for NATS is alive, but not ready.
   startup: {periodSeconds: 2, timeoutSeconds: 3, failureThreshold: 90}
   # -- Readiness probe. A node is ready when its grants are loaded and its bridges can transfer events. It does not have to be the leader.
   readiness: {periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 3}
@@ -172,7 +193,7 @@ podSecurityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fs
 securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 
 serviceAccount:
-  # -- Create a service account. It gets no API token, because nodes do not use the Kubernetes API.
+  # -- Create a service account. Nodes get no API token. Voters have a second account, with `-voters` appended, for their controller.
   create: true
   # -- Name of the service account. Empty: the name of the release.
   name: ""
@@ -180,20 +201,30 @@ serviceAccount:
   annotations: {}
 
 podDisruptionBudget:
-  # -- Allow only one voter and one worker to be evicted at a time, so that draining nodes does not stop a majority of the voters.
+  # -- Allow only one voter, one NATS server and one worker of each kind to be evicted at a time, so that draining nodes does not stop a majority of the voters.
   enabled: true
 
 networkPolicy:
-  # -- Allow incoming connections only to the health port, and only from the peers in `ingressFrom`.
+  # -- Allow incoming connections to nodes only at the health port and the ports of workers' services. The health port accepts them only from the peers in `ingressFrom`.
   enabled: true
   # -- Peers that can connect to the health port. Empty: all pods of the namespace.
   ingressFrom: []
-  # -- Allow outgoing connections only to DNS and to the peers in `egressTo`.
+  # -- Allow outgoing connections only to DNS, the installed NATS servers and the peers in `egressTo`.
   restrictEgress: false
-  # -- Egress rules for `restrictEgress`. Add the NATS server.
+  # -- Egress rules for `restrictEgress`. Add the Kubernetes API server, and your own NATS server.
   egressTo: []
 
 metrics:
+  alerts:
+    # -- Create a PrometheusRule with the alerts. The cluster must have the CRD of the Prometheus Operator.
+    enabled: false
+    # -- Labels by which Prometheus selects the rule.
+    labels: {}
+  dashboard:
+    # -- Create a ConfigMap with the Grafana dashboard.
+    enabled: false
+    # -- Labels by which Grafana finds the ConfigMap.
+    labels: {grafana_dashboard: "1"}
   serviceMonitor:
     # -- Create a ServiceMonitor. The cluster must have the CRD of the Prometheus Operator.
     enabled: false
@@ -215,6 +246,8 @@ otel:
   samplerArg: ""
   # -- Secret with the OTLP headers, under the key `headers`.
   headersSecret: ""
+  # -- URL of Jaeger. `meshfold why` then prints links to traces.
+  jaegerUrl: ""
 
 # -- Additional environment variables of every node. Use `valueFrom` for secrets.
 extraEnv: []
@@ -230,3 +263,5 @@ extraContainers: []
 extraInitContainers: []
 # -- Additional Kubernetes objects. Each one is a map, or a template as text.
 extraObjects: []
+# -- Patches for the objects of the chart, by `Kind` or `Kind/name`. Maps are merged, and lists are replaced.
+merge: {}

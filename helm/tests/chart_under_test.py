@@ -1,23 +1,27 @@
-"""A copy of the chart for the tests, rendered by Helm's own code without a cluster. A placeholder replaces the NATS chart."""
+"""The chart, rendered by Helm's own code without a cluster."""
 
 from __future__ import annotations
 
 import copy
-import shutil
 from pathlib import Path
 from typing import Any, Final
 
 import helm_python
 import yaml
 
-__all__ = ("BASE", "CHART", "RELEASE", "ChartCopy", "Objects", "merged", "pods")
+__all__ = ("BASE", "BUNDLED", "CHART", "RELEASE", "Chart", "Objects", "merged", "pods")
 
 CHART: Final = Path(__file__).resolve().parents[1] / "meshfold"
 RELEASE: Final = "demo"
-#: The least that says where the broker is and where the secrets are.
+#: A release with an external NATS server and existing secrets.
 BASE: Final[dict[str, Any]] = {
     "mesh": {"root": {"existingSecret": "mesh-root"}},
     "broker": {"url": "nats://broker:4222", "auth": {"existingSecret": "broker-login"}},
+}
+#: Merged into `BASE`, this gives the defaults of the chart.
+BUNDLED: Final[dict[str, Any]] = {
+    "mesh": {"root": {"existingSecret": ""}},
+    "broker": {"url": "", "auth": {"existingSecret": ""}},
 }
 Objects = dict[tuple[str, str], dict[str, Any]]
 
@@ -31,29 +35,17 @@ def merged(values: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
-class ChartCopy:
-    """A copy of the chart in `folder`. Helm refuses a chart with a missing dependency, even if it is disabled."""
-
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "meshfold"
-        shutil.copytree(CHART, self.path)
-        nats = self.path / "charts" / "nats"
-        (nats / "templates").mkdir(parents=True)
-        (nats / "Chart.yaml").write_text("apiVersion: v2\nname: nats\nversion: 2.14.99\n")
-        (nats / "values.yaml").write_text("{}\n")
-        (nats / "templates" / "stub.yaml").write_text(
-            "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: '{{ .Release.Name }}-nats'}\n"
-            "data: {values: {{ toJson .Values | quote }}}\n"
-        )
+class Chart:
+    """Lints and renders the chart."""
 
     def lint(self, values: dict[str, Any]) -> list[str]:
         """Return the messages of `helm lint --strict`, without hints."""
-        found = helm_python.lint(str(self.path), values, strict=True)
+        found = helm_python.lint(str(CHART), values, strict=True)
         return [*found["errors"], *(m["error"] for m in found["messages"] if m["severity"] > 1)]
 
     def files(self, values: dict[str, Any]) -> dict[str, str]:
         """Render the chart, and return the text of each template. Raises the errors of Helm; the schema is checked first."""
-        with helm_python.Chart.load(str(self.path)) as chart:
+        with helm_python.Chart.load(str(CHART)) as chart:
             chart.validate_schema(values)
             return chart.render(values, name=RELEASE, namespace="plant")
 

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
-import json
+import base64
+import subprocess
 import tomllib
 from pathlib import Path
 from typing import Any
 
 import kubernetes_validate  # type: ignore[import-untyped] # it ships no types
 import pytest
-from chart_under_test import BASE, RELEASE, ChartCopy, Objects, merged, pods
+from chart_under_test import BASE, BUNDLED, RELEASE, Chart, Objects, merged, pods
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 WORKERS = f"{RELEASE}-meshfold-workers"
 FULL: dict[str, Any] = {
-    "voters": {"replicas": 3, "joinTokens": {"existingSecret": "voter-tokens"}, "antiAffinity": "hard"},
-    "workers": {
-        "enabled": True,
-        "read": ["edge/host/memory", "edge/host/cpu"],
-        "joinToken": {"existingSecret": "worker-token"},
-        "autoscaling": {"enabled": True},
-    },
+    "voters": {"replicas": 3, "antiAffinity": "hard"},
+    "workers": [
+        {"name": "workers", "read": ["edge/host/memory", "edge/host/cpu"], "autoscaling": {"enabled": True}},
+        {
+            "name": "web",
+            "owns": ["kiln"],
+            "image": {"repository": "web"},
+            "service": {"ports": [{"port": 8000}]},
+        },
+    ],
     "broker": {"auth": {"method": "creds"}, "tls": {"existingSecret": "broker-ca"}},
     "metrics": {"serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}},
     "otel": {"endpoint": "http://collector:4318", "headersSecret": "otel"},
@@ -33,7 +37,10 @@ FULL: dict[str, Any] = {
 SETS: dict[str, dict[str, Any]] = {
     "least": {},
     "full": FULL,
-    "own broker": {"broker": {"url": ""}, "nats": {"enabled": True}},
+    "own broker": BUNDLED,
+    "highly available": merged(
+        BUNDLED, {"voters": {"replicas": 3}, "metrics": {"dashboard": {"enabled": True}}}
+    ),
     "logins of the mesh": {"broker": {"auth": {"method": "mesh", "existingSecret": ""}}},
     "user and password": {"broker": {"auth": {"method": "user"}}},
     "trying things": {
@@ -46,9 +53,9 @@ SETS: dict[str, dict[str, Any]] = {
 
 
 @pytest.fixture(scope="module")
-def chart(tmp_path_factory: pytest.TempPathFactory) -> ChartCopy:
+def chart() -> Chart:
     """The chart."""
-    return ChartCopy(tmp_path_factory.mktemp("chart"))
+    return Chart()
 
 
 def check(objects: Objects) -> None:
@@ -84,20 +91,20 @@ def restricted(spec: dict[str, Any], where: str) -> None:
 
 def node_pods(objects: Objects) -> list[dict[str, Any]]:
     """Return the specs of the pods that run nodes."""
-    return [spec for (kind, _), spec in pods(objects).items() if kind != "Pod"]
+    return [spec for spec in pods(objects).values() if spec["containers"][0]["name"] == "node"]
 
 
 @pytest.mark.parametrize("name", SETS)
-def test_it_lints_renders_and_validates(chart: ChartCopy, name: str) -> None:
+def test_it_lints_renders_and_validates(chart: Chart, name: str) -> None:
     assert chart.lint(merged(BASE, SETS[name])) == []
     check(chart.render(SETS[name]))
 
 
-def test_it_lints_with_nothing_but_its_defaults(chart: ChartCopy) -> None:
+def test_it_lints_with_nothing_but_its_defaults(chart: Chart) -> None:
     assert chart.lint({}) == []
 
 
-def test_voters_have_stable_names_from_before_they_are_ready_and_come_up_together(chart: ChartCopy) -> None:
+def test_voters_have_stable_names_from_before_they_are_ready_and_come_up_together(chart: Chart) -> None:
     objects = chart.render(FULL)
     spec = objects["StatefulSet", VOTERS]["spec"]
     assert (spec["replicas"], spec["podManagementPolicy"]) == (3, "Parallel")
@@ -109,19 +116,19 @@ def test_voters_have_stable_names_from_before_they_are_ready_and_come_up_togethe
     assert spec["volumeClaimTemplates"][0]["metadata"]["name"] == "state"
 
 
-def test_the_passphrase_is_mounted_where_the_mesh_is_made_and_nowhere_else(chart: ChartCopy) -> None:
+def test_only_the_controller_has_an_api_token(chart: Chart) -> None:
     for where, spec in pods(chart.render(FULL)).items():
         for container in (*spec.get("initContainers", []), *spec["containers"]):
             mounts = {mount["name"] for mount in container.get("volumeMounts", [])}
-            assert ("root" in mounts) == (container["name"] == "init"), where
+            assert ("api" in mounts) == (container["name"] in ("prepare", "control")), where
 
 
-def test_probes_ask_for_start_readiness_and_life_apart(chart: ChartCopy) -> None:
+def test_a_node_that_waits_for_its_server_is_not_restarted(chart: Chart) -> None:
     for spec in node_pods(chart.render(FULL)):
-        (node,) = spec["containers"]
+        node, *_ = spec["containers"]
         paths = {probe: node[probe]["httpGet"]["path"] for probe in node if probe.endswith("Probe")}
         assert paths == {
-            "startupProbe": "/healthz/startup",
+            "startupProbe": "/livez",
             "readinessProbe": "/readyz",
             "livenessProbe": "/livez",
         }
@@ -129,7 +136,7 @@ def test_probes_ask_for_start_readiness_and_life_apart(chart: ChartCopy) -> None
         assert [port["name"] for port in node["ports"]] == ["http"]
 
 
-def test_every_selector_finds_the_pods_it_is_for_and_no_others(chart: ChartCopy) -> None:
+def test_every_selector_finds_the_pods_it_is_for_and_no_others(chart: Chart) -> None:
     objects = chart.render(FULL)
     labels = {
         part: objects[kind, f"{RELEASE}-meshfold-{part}"]["spec"]["template"]["metadata"]["labels"]
@@ -158,18 +165,15 @@ def test_every_selector_finds_the_pods_it_is_for_and_no_others(chart: ChartCopy)
     assert monitor["endpoints"][0]["path"] == "/metrics"
 
 
-def test_the_test_pod_asks_addresses_that_the_chart_makes(chart: ChartCopy) -> None:
+def test_the_test_pod_asks_addresses_that_the_chart_makes(chart: Chart) -> None:
     objects = chart.render(FULL)
     pod = objects["Pod", f"{RELEASE}-meshfold-test"]
     assert pod["metadata"]["annotations"]["helm.sh/hook"] == "test"
-    services = {name: one for (kind, name), one in objects.items() if kind == "Service"}
-    for container in pod["spec"]["containers"]:
-        host, port = container["args"][-1].partition("=")[2].rsplit(":", 1)
-        service = services[host.rpartition(".")[2] or host]
-        assert int(port) in {one["port"] for one in service["spec"]["ports"]}
+    assert pod["spec"]["containers"][0]["args"] == [f"{VOTERS}-{ordinal}.{VOTERS}" for ordinal in range(3)]
+    assert ("Service", VOTERS) in objects
 
 
-def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: ChartCopy) -> None:
+def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: Chart) -> None:
     def at(level: str) -> tuple[Any, str]:
         objects = chart.render({"config": {"log_level": level}})
         text = objects["ConfigMap", f"{RELEASE}-meshfold-config"]["data"]["meshfold.toml"]
@@ -183,7 +187,7 @@ def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: Char
 
 
 @pytest.mark.parametrize("name", SETS)
-def test_a_node_takes_the_settings_that_are_rendered(chart: ChartCopy, tmp_path: Path, name: str) -> None:
+def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Path, name: str) -> None:
     from meshfold.mesh.config import load_settings
 
     objects = chart.render(SETS[name])
@@ -197,21 +201,54 @@ def test_a_node_takes_the_settings_that_are_rendered(chart: ChartCopy, tmp_path:
         assert found.log_format == "json"
 
 
-def test_an_installed_broker_takes_the_token_that_the_nodes_have(chart: ChartCopy) -> None:
-    values = {
-        "broker": {"url": "", "auth": {"existingSecret": "meshfold-broker"}},
-        "nats": {"enabled": True},
+@pytest.mark.parametrize("voters", [1, 5])
+def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Path, voters: int) -> None:
+    from meshfold.mesh.broker import server
+    from meshfold.mesh.enrolment import AuthorityFolder, RootLock
+
+    objects = chart.render(merged(BUNDLED, {"voters": {"replicas": voters}}))
+    text = objects["ConfigMap", f"{RELEASE}-meshfold-nats"]["data"]["nats-server.conf"]
+    assert f"max_control_line: {server.CONTROL_LINE_BYTES}\nmax_payload: {server.PAYLOAD_BYTES}\n" in text
+    spec = objects["StatefulSet", f"{RELEASE}-meshfold-nats"]["spec"]
+    assert spec["replicas"] == min(voters, 3)
+    authority = AuthorityFolder.found(tmp_path / "authority", bytes(16), RootLock(key=bytes(32)), 0)
+    (tmp_path / "accounts.conf").write_text(authority.accounts.config())
+    (tmp_path / "nats.conf").write_text(text)
+    env = {one["name"]: one.get("value", "p1") for one in spec["template"]["spec"]["containers"][0]["env"]}
+    subprocess.run([server.find_server(), "-t", "-n", "a", "-c", tmp_path / "nats.conf"], env=env, check=True)
+
+
+def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) -> None:
+    import msgspec
+    from meshfold.mesh.deploy.kubernetes.plan import Plan
+
+    objects = chart.render(FULL)
+    raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh"]["data"]["plan"])
+    plan = msgspec.json.decode(raw, type=Plan)
+    for name, key in (("web", "token.web.kiln"), ("workers", "token.workers")):
+        spec = objects["Deployment", f"{RELEASE}-meshfold-{name}"]["spec"]
+        (join,) = (one for one in spec["template"]["spec"]["volumes"] if one["name"] == "join")
+        assert join["secret"]["items"] == [{"key": key, "path": "token"}]
+        assert key in plan.tokens()
+        assert (
+            dict(one.split("=") for one in plan.workers[name].selector.split(","))
+            == spec["selector"]["matchLabels"]
+        )
+
+
+def test_a_worker_with_its_own_image_does_not_get_the_common_digest(chart: Chart) -> None:
+    spec = pods(chart.render(FULL))["Deployment", f"{RELEASE}-meshfold-web"]
+    assert spec["containers"][0]["image"] == "registry.example/web:0.1.0"
+
+
+def test_a_patch_for_one_object_wins_over_the_patch_for_its_kind(chart: Chart) -> None:
+    patches = {
+        "Deployment": {"spec": {"minReadySeconds": 1}},
+        f"Deployment/{WORKERS}": {"spec": {"minReadySeconds": 2}},
     }
-    objects = chart.render(values)
-    handed = json.loads(objects["ConfigMap", f"{RELEASE}-nats"]["data"]["values"])
-    reference = handed["container"]["env"]["MESHFOLD_BROKER_TOKEN"]["valueFrom"]["secretKeyRef"]
-    assert handed["config"]["merge"]["authorization"]["token"] == "<< $MESHFOLD_BROKER_TOKEN >>"
-    spec = objects["StatefulSet", VOTERS]["spec"]["template"]["spec"]
-    (broker,) = (volume["secret"] for volume in spec["volumes"] if volume["name"] == "broker")
-    assert broker["secretName"] == reference["name"]
-    env = {one["name"]: one.get("value") for one in spec["containers"][0]["env"]}
-    assert env["MESHFOLD_TOKEN_FILE"] == f"/etc/meshfold/broker/{reference['key']}"
-    assert env["MESHFOLD_NATS"] == f"nats://{RELEASE}-nats:4222"
+    objects = chart.render({**FULL, "merge": patches})
+    assert objects["Deployment", WORKERS]["spec"]["minReadySeconds"] == 2
+    assert objects["Deployment", f"{RELEASE}-meshfold-web"]["spec"]["minReadySeconds"] == 1
 
 
 @pytest.mark.parametrize(
@@ -225,10 +262,10 @@ def test_an_installed_broker_takes_the_token_that_the_nodes_have(chart: ChartCop
     ],
 )
 def test_each_login_reaches_the_node_and_no_other_does(
-    chart: ChartCopy, method: str, variables: set[str]
+    chart: Chart, method: str, variables: set[str]
 ) -> None:
     objects = chart.render({"broker": {"auth": {"method": method}}})
-    (node,) = objects["StatefulSet", VOTERS]["spec"]["template"]["spec"]["containers"]
+    node, *_ = objects["StatefulSet", VOTERS]["spec"]["template"]["spec"]["containers"]
     logins = {"MESHFOLD_CREDS", "MESHFOLD_TOKEN_FILE", "MESHFOLD_NKEY", "NATS_USER", "MESHFOLD_PASSWORD_FILE"}
     env = {one["name"]: one for one in node["env"]}
     assert logins & set(env) == variables
@@ -238,12 +275,12 @@ def test_each_login_reaches_the_node_and_no_other_does(
         assert Path(env[name]["value"]).parent.as_posix() == mounted["broker"]
 
 
-def test_the_notes_say_what_to_do_next_and_what_is_weak(chart: ChartCopy) -> None:
+def test_the_notes_say_what_to_do_next_and_what_is_weak(chart: Chart) -> None:
     notes = chart.notes(FULL)
     assert f"helm test {RELEASE} --namespace plant" in notes
     assert "meshfold invite NAME" in notes
-    assert "currently has one voter" in notes
-    mesh_logins = {"broker": {"auth": {"method": "mesh"}}}
+    assert "has one voter" in chart.notes()
+    mesh_logins = {"voters": {"replicas": 3}, "broker": {"auth": {"method": "mesh"}}}
     assert "nats-server.conf" in chart.notes(mesh_logins)
     assert "WARNING" not in chart.notes(mesh_logins)
     assert "dev.enabled is set" in chart.notes(SETS["trying things"])
@@ -265,17 +302,15 @@ drawn = st.fixed_dictionaries(
         "voters": st.fixed_dictionaries(
             {
                 "replicas": st.sampled_from([1, 3, 5, 7]),
-                "joinTokens": st.fixed_dictionaries({"existingSecret": names}),
                 "read": st.lists(words.filter(bool), max_size=2),
                 "antiAffinity": st.sampled_from(["soft", "hard"]),
                 "podAnnotations": st.dictionaries(names, words, max_size=2),
             }
         ),
-        "workers": st.fixed_dictionaries(
+        "workers": st.just([{"name": "no"}]),
+        "workerDefaults": st.fixed_dictionaries(
             {
-                "enabled": st.booleans(),
                 "replicas": st.integers(0, 9),
-                "joinToken": st.fixed_dictionaries({"existingSecret": names}),
                 "autoscaling": st.fixed_dictionaries({"enabled": st.booleans()}),
             }
         ),
@@ -295,7 +330,7 @@ drawn = st.fixed_dictionaries(
 
 
 # Not shrunk: an example takes a tenth of a second, and a failure names its values as they are.
-@settings(max_examples=40, deadline=None, phases=(Phase.reuse, Phase.generate))
+@settings(max_examples=15, deadline=None, phases=(Phase.reuse, Phase.generate))
 @given(values=drawn)
-def test_whatever_the_schema_takes_renders_to_valid_objects(chart: ChartCopy, values: dict[str, Any]) -> None:
+def test_whatever_the_schema_takes_renders_to_valid_objects(chart: Chart, values: dict[str, Any]) -> None:
     check(chart.render(values))

@@ -9,19 +9,19 @@ from typing import Any
 import helm_python
 import pytest
 import yaml
-from chart_under_test import BASE, CHART, RELEASE, ChartCopy, merged, pods
+from chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, merged, pods
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 DEV = {"dev": {"enabled": True}}
 
 
 @pytest.fixture(scope="module")
-def chart(tmp_path_factory: pytest.TempPathFactory) -> ChartCopy:
+def chart() -> Chart:
     """The chart."""
-    return ChartCopy(tmp_path_factory.mktemp("chart"))
+    return Chart()
 
 
-def refused(chart: ChartCopy, values: dict[str, Any]) -> str:
+def refused(chart: Chart, values: dict[str, Any]) -> str:
     """Return the message with which these values are refused."""
     with pytest.raises(helm_python.HelmError) as caught:
         chart.render(values)
@@ -32,7 +32,6 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("HH1", {"voters": {"replicas": 2}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
     ("HH1", {"voters": {"replicas": 4}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
     ("HH1", {"voters": {"replicas": 0}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
-    ("HH1", {"voters": {"replicas": 3}}, "voters.joinTokens.existingSecret: all pods except the first"),
     ("HH2", {"voters": {"persistence": {"enabled": False}}}, "voters.persistence.enabled: without a volume"),
     ("HH3", {"broker": {"auth": {"method": "none"}}}, "'/broker/auth/method': value must be one of"),
     ("HH3", {"image": {"tag": "latest"}}, "image.tag: latest can change at any time"),
@@ -67,26 +66,31 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("HH6", {"health": {"port": "8080"}}, "'/health/port': got string, want integer"),
     ("HH6", {"health": {"port": 80}}, "'/health/port': minimum: got 80, want 1,024"),
     ("HH6", {"voter": {"replicas": 3}}, "additional properties 'voter' not allowed"),
-    ("HH6", {"workers": {"autoscale": {}}}, "'/workers': additional properties 'autoscale' not allowed"),
+    (
+        "HH6",
+        {"workerDefaults": {"autoscale": {}}},
+        "'/workerDefaults': additional properties 'autoscale' not allowed",
+    ),
     ("HH6", {"config": {"log_levle": "info"}}, "'/config': additional properties 'log_levle' not allowed"),
     ("HH6", {"config": {"dir": "/elsewhere"}}, "'/config': additional properties 'dir' not allowed"),
     ("HH6", {"networkPolicy": {"enabled": "yes"}}, "'/networkPolicy/enabled': got string, want boolean"),
     ("HH6", {"otel": {"protocol": "http"}}, "'/otel/protocol': value must be one of"),
-    ("HH6", {"workers": {"app": "rm -rf"}}, "'/workers/app': 'rm -rf' does not match pattern"),
+    ("HH6", {"workerDefaults": {"app": "rm -rf"}}, "'/workerDefaults/app': 'rm -rf' does not match pattern"),
     ("HH7", {"podDisruptionBudget": {"maxUnavailable": 2}}, "additional properties 'maxUnavailable'"),
     ("HH9", {"mesh": {"name": "my mesh"}}, "'/mesh/name': 'my mesh' does not match pattern"),
     ("HH9", {"mesh": {"name": "plant.one"}}, "'/mesh/name': 'plant.one' does not match pattern"),
     ("HH9", {"mesh": {"name": "Plant"}}, "'/mesh/name': 'Plant' does not match pattern"),
     ("HH9", {"mesh": {"name": "p" * 200}}, "'/mesh/name'"),
-    ("other", {"broker": {"url": ""}}, "broker.url: nodes need a NATS server"),
+    ("other", {"broker": {"url": ""}}, "broker.auth: the installed NATS servers accept only"),
+    ("other", {"workers": [{"name": "a"}, {"name": "a"}]}, "workers: the name a is taken"),
+    ("other", {"workers": [{"name": "nats"}]}, "workers: the name nats is taken"),
+    ("other", {"workers": [{"app": "reader"}]}, "missing property 'name'"),
+    ("other", {"merge": {"Service/typo": {}}}, "merge: the release has no object Service/typo"),
     (
         "other",
-        {"nats": {"enabled": True}},
-        "broker.url: a URL is set, but nats.enabled installs another server",
+        {"broker": {"auth": {"method": "token", "existingSecret": ""}}},
+        "broker.auth.existingSecret: the method token",
     ),
-    ("other", {"broker": {"auth": {"existingSecret": ""}}}, "broker.auth.existingSecret: the method token"),
-    ("other", {"mesh": {"root": {"existingSecret": ""}}}, "mesh.root.existingSecret: the root key"),
-    ("other", {"workers": {"enabled": True}}, "workers.joinToken.existingSecret: workers need a token"),
     (
         "other",
         {"broker": {"tls": {"certKey": "tls.crt"}}},
@@ -99,7 +103,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
 @pytest.mark.parametrize(
     ("values", "says"), [(values, says) for _, values, says in REFUSED], ids=[row for row, _, _ in REFUSED]
 )
-def test_bad_values_are_refused_by_name(chart: ChartCopy, values: dict[str, Any], says: str) -> None:
+def test_bad_values_are_refused_by_name(chart: Chart, values: dict[str, Any], says: str) -> None:
     message = refused(chart, values)
     assert says in message
     assert "s3cret" not in message
@@ -115,16 +119,14 @@ def test_bad_values_are_refused_by_name(chart: ChartCopy, values: dict[str, Any]
         {"extraVolumes": [{"name": "disk", "hostPath": {"path": "/"}}]},
     ],
 )
-def test_hh3_who_says_that_he_tries_things_may(chart: ChartCopy, values: dict[str, Any]) -> None:
+def test_hh3_who_says_that_he_tries_things_may(chart: Chart, values: dict[str, Any]) -> None:
     refused(chart, values)
     assert chart.render(merged(DEV, values))
 
 
-def test_hh7_no_two_voters_share_a_node_and_one_at_a_time_is_evicted(chart: ChartCopy) -> None:
+def test_hh7_no_two_voters_share_a_node_and_one_at_a_time_is_evicted(chart: Chart) -> None:
     for strength in ("hard", "soft"):
-        objects = chart.render(
-            {"voters": {"replicas": 5, "joinTokens": {"existingSecret": "t"}, "antiAffinity": strength}}
-        )
+        objects = chart.render({"voters": {"replicas": 5, "antiAffinity": strength}})
         spec = objects["StatefulSet", VOTERS]["spec"]["template"]
         rule = spec["spec"]["affinity"]["podAntiAffinity"]
         if strength == "hard":
@@ -137,7 +139,7 @@ def test_hh7_no_two_voters_share_a_node_and_one_at_a_time_is_evicted(chart: Char
         assert objects["PodDisruptionBudget", VOTERS]["spec"]["maxUnavailable"] == 1
 
 
-def test_hh8_the_network_policy_is_on_by_default_and_lets_in_the_health_port_alone(chart: ChartCopy) -> None:
+def test_hh8_the_network_policy_is_on_by_default_and_lets_in_the_health_port_alone(chart: Chart) -> None:
     policy = chart.render()["NetworkPolicy", f"{RELEASE}-meshfold"]["spec"]
     assert policy["policyTypes"] == ["Ingress"]
     (rule,) = policy["ingress"]
@@ -149,7 +151,8 @@ def test_hh8_the_network_policy_is_on_by_default_and_lets_in_the_health_port_alo
 
 #: What has to be set so that a value can mean something.
 STAGE: dict[str, Any] = {
-    "workers": {"enabled": True, "joinToken": {"existingSecret": "w"}},
+    "workers": [{"name": "w"}],
+    "workerDefaults": {"service": {"ports": [{"port": 80}]}},
     "otel": {"endpoint": "http://c:4318"},
     "metrics": {"serviceMonitor": {"enabled": True}},
     "broker": {"tls": {"existingSecret": "ca", "certKey": "tls.crt", "keyKey": "tls.key"}},
@@ -160,16 +163,15 @@ STAGES: dict[str, dict[str, Any]] = {
     "broker.auth.nkeyKey": {"broker": {"auth": {"method": "nkey"}}},
     "broker.auth.userKey": {"broker": {"auth": {"method": "user"}}},
     "broker.auth.passwordKey": {"broker": {"auth": {"method": "user"}}},
-    "voters.joinTokens.existingSecret": {"voters": {"replicas": 3, "joinTokens": {"existingSecret": "a"}}},
-    "voters.replicas": {"voters": {"joinTokens": {"existingSecret": "a"}}},
-    "workers.autoscaling.minReplicas": {"workers": {"autoscaling": {"enabled": True}}},
-    "workers.autoscaling.maxReplicas": {"workers": {"autoscaling": {"enabled": True}}},
-    "workers.autoscaling.targetCPUUtilizationPercentage": {"workers": {"autoscaling": {"enabled": True}}},
+    "workerDefaults.autoscaling.minReplicas": {"workerDefaults": {"autoscaling": {"enabled": True}}},
+    "workerDefaults.autoscaling.maxReplicas": {"workerDefaults": {"autoscaling": {"enabled": True}}},
+    "workerDefaults.autoscaling.targetCPUUtilizationPercentage": {
+        "workerDefaults": {"autoscaling": {"enabled": True}}
+    },
     "networkPolicy.egressTo": {"networkPolicy": {"restrictEgress": True}},
     "voters.persistence.enabled": DEV,
-    "nats.enabled": {"broker": {"url": ""}},
-    "nats.config.merge.authorization": {"broker": {"url": ""}, "nats": {"enabled": True}},
-    "nats.container.env.MESHFOLD_BROKER_TOKEN": {"broker": {"url": ""}, "nats": {"enabled": True}},
+    "metrics.alerts.labels": {"metrics": {"alerts": {"enabled": True}}},
+    "metrics.dashboard.labels": {"metrics": {"dashboard": {"enabled": True}}},
     # It allows what is refused otherwise, and the notes say so.
     "dev.enabled": {},
 }
@@ -180,14 +182,25 @@ OTHERS: dict[str, Any] = {
     "image.pullSecrets": ["pull"],
     "broker.url": "nats://other:4222",
     "broker.auth.method": "creds",
+    "broker.externalUrl": "nats://other:4222",
+    "nats.storageSize": "9Gi",
+    "nats.syncInterval": "always",
+    "nats.service.type": "NodePort",
+    "workers": [],
+    "workerDefaults.owns": ["kiln"],
+    "workerDefaults.image": {"tag": "2"},
+    "workerDefaults.env": [{"name": "NOTE", "value": "x"}],
+    "workerDefaults.service.ports": [],
+    "workerDefaults.service.type": "NodePort",
+    "otel.jaegerUrl": "http://jaeger:16686",
+    "merge": {"Service": {"spec": {"ipFamilyPolicy": "PreferDualStack"}}},
     "voters.replicas": 5,
     "voters.persistence.accessModes": ["ReadWriteOncePod"],
     "voters.persistence.size": "2Gi",
     "voters.antiAffinity": "hard",
-    "workers.app": "kiln.control:app",
+    "workerDefaults.app": "kiln.control:app",
     "voters.app": "sampler",
     # On, on the stage.
-    "workers.enabled": False,
     "metrics.serviceMonitor.enabled": False,
     "config": {"log_level": "debug"},
     "health.port": 9090,
@@ -199,7 +212,6 @@ OTHERS: dict[str, Any] = {
     "metrics.serviceMonitor.scrapeTimeout": "5s",
     "podSecurityContext": {"runAsUser": 1234},
     "securityContext": {"runAsUser": 1234},
-    "nats.config.merge.authorization": {"token": "<< $OTHER >>"},
     "extraEnv": [{"name": "NOTE", "value": "x"}],
     "extraEnvFrom": [{"configMapRef": {"name": "x"}}],
     "extraVolumes": [{"name": "x", "emptyDir": {}}],
@@ -234,7 +246,7 @@ def other(path: str, default: Any) -> Any:
     if isinstance(default, list):
         return ["edge/host/memory"]
     if last == "resources":
-        return {"limits": {"memory": "1Gi"}}
+        return {"limits": {"memory": "2Gi"}}
     if path.startswith("probes."):
         return {"failureThreshold": 7}
     if isinstance(default, dict):
@@ -250,11 +262,9 @@ def nested(path: str, value: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("path", described())
-def test_every_value_that_is_described_changes_what_is_rendered(chart: ChartCopy, path: str) -> None:
-    stage = merged(merged(BASE, STAGE), STAGES.get(path, {}))
+def test_every_value_that_is_described_changes_what_is_rendered(chart: Chart, path: str) -> None:
+    stage = merged(merged(BASE, STAGE), BUNDLED if path.startswith("nats.") else STAGES.get(path, {}))
     changed = merged(stage, nested(path, other(path, described()[path])))
-    if path == "nats.enabled":
-        stage = merged(stage, {"broker": {"url": "nats://broker:4222"}})
     assert chart.files(changed) != chart.files(stage)
 
 
@@ -264,7 +274,7 @@ def test_the_schema_knows_every_value_and_no_other() -> None:
 
     def walk(node: Any, part: Any, path: str) -> list[str]:
         part = schema["$defs"][part["$ref"].rpartition("/")[2]] if "$ref" in part else part
-        if "properties" not in part or not isinstance(node, dict) or path == ".nats":
+        if "properties" not in part or not isinstance(node, dict) or path == ".global":
             return []
         assert part.get("additionalProperties") is False, path
         found = [f"{path}.{key}" for key in node.keys() ^ part["properties"].keys()]
@@ -274,21 +284,21 @@ def test_the_schema_knows_every_value_and_no_other() -> None:
             for line in walk(node[key], part["properties"][key], f"{path}.{key}")
         ]
 
-    loose = (".config.", ".probes.", ".resources.")
+    loose = (".config.", ".probes.", ".resources.", "Defaults.image.")
     assert [path for path in walk(defaults, schema, "") if not any(part in path for part in loose)] == [
-        ".global"
+        ".workerDefaults.name"
     ]
 
 
-def test_no_secret_is_mounted_into_a_pod_that_does_not_need_it(chart: ChartCopy) -> None:
-    objects = chart.render(merged(STAGE, {"voters": {"replicas": 3, "joinTokens": {"existingSecret": "v"}}}))
+def test_no_secret_is_mounted_into_a_pod_that_does_not_need_it(chart: Chart) -> None:
+    objects = chart.render(merged(STAGE, {"voters": {"replicas": 3}}))
     secrets = {
         where[0]: {volume["secret"]["secretName"] for volume in spec.get("volumes", []) if "secret" in volume}
         for where, spec in pods(objects).items()
     }
     assert secrets == {
-        "StatefulSet": {"mesh-root", "broker-login", "ca", "v"},
-        "Deployment": {"broker-login", "ca", "w"},
+        "StatefulSet": {"broker-login", "ca"},
+        "Deployment": {"broker-login", "ca", "demo-meshfold-mesh"},
         "Pod": set(),
     }
 

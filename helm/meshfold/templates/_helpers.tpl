@@ -1,4 +1,4 @@
-{{/* Names are shortened, because the name of a pod is also the name of a node in the mesh, which has at most 48 characters. */}}
+{{/* Names are shortened, because the name of a component is appended, and Kubernetes allows 63 characters. */}}
 {{- define "meshfold.name" -}}
 {{- default .Chart.Name .Values.nameOverride | trunc 36 | trimSuffix "-" -}}
 {{- end -}}
@@ -37,27 +37,65 @@ app.kubernetes.io/part-of: meshfold
 {{- end -}}
 {{- end -}}
 
+{{/* Argument: (list $ component). */}}
 {{- define "meshfold.image" -}}
-{{- $repository := .Values.image.repository -}}
-{{- if .Values.image.registry -}}
-{{- $repository = printf "%s/%s" .Values.image.registry $repository -}}
-{{- end -}}
-{{- if .Values.image.digest -}}
-{{- printf "%s@%s" $repository .Values.image.digest -}}
-{{- else -}}
-{{- printf "%s:%s" $repository (default .Chart.AppVersion .Values.image.tag) -}}
-{{- end -}}
+{{- $ := index . 0 -}}
+{{- $own := default dict (index . 1).image -}}
+{{- $image := mergeOverwrite (deepCopy $.Values.image) $own -}}
+{{- $name := list (default $image.registry $.Values.global.imageRegistry) $image.repository | compact | join "/" -}}
+{{- /* The digest of the common image cannot be that of another repository or tag. */ -}}
+{{- $digest := ternary $image.digest $own.digest (empty (or $own.repository $own.tag)) -}}
+image: "{{ $name }}{{ if $digest }}@{{ $digest }}{{ else }}:{{ default $.Chart.AppVersion $image.tag }}{{ end }}"
+imagePullPolicy: {{ $image.pullPolicy }}
 {{- end -}}
 
-{{/* The URL of the NATS server. For `nats.enabled`, this repeats how the NATS chart names its service. */}}
 {{- define "meshfold.brokerUrl" -}}
-{{- if .Values.broker.url -}}
-{{- .Values.broker.url -}}
-{{- else -}}
-{{- $name := default "nats" .Values.nats.nameOverride -}}
-{{- $full := ternary .Release.Name (printf "%s-%s" .Release.Name $name) (contains $name .Release.Name) -}}
-{{- printf "nats://%s:4222" (default $full .Values.nats.fullnameOverride | trunc 63 | trimSuffix "-") -}}
+{{- default (printf "nats://%s-nats:4222" (include "meshfold.fullname" .)) .Values.broker.url -}}
 {{- end -}}
+
+{{- define "meshfold.authMethod" -}}
+{{- default (ternary "mesh" "token" (empty .Values.broker.auth.existingSecret)) .Values.broker.auth.method -}}
+{{- end -}}
+
+{{- define "meshfold.rootSecret" -}}
+{{- default (printf "%s-root" (include "meshfold.fullname" .)) .Values.mesh.root.existingSecret -}}
+{{- end -}}
+
+{{/* The kinds of workers with their defaults, as a JSON list. */}}
+{{- define "meshfold.workers" -}}
+{{- $all := list -}}
+{{- range .Values.workers -}}
+{{- $all = append $all (mergeOverwrite (deepCopy $.Values.workerDefaults) .) -}}
+{{- end -}}
+{{- toJson $all -}}
+{{- end -}}
+
+{{/* The labels that select the pods of a component. Argument: (list $ name). */}}
+{{- define "meshfold.componentSelector" -}}
+{{ include "meshfold.selector" (index . 0) }}
+app.kubernetes.io/component: {{ index . 1 | quote }}
+{{- end -}}
+
+{{/* Name and labels of an object of a component. Argument: (list $ name). */}}
+{{- define "meshfold.metadata" -}}
+name: "{{ include "meshfold.fullname" (index . 0) }}-{{ index . 1 }}"
+labels:
+  {{- include "meshfold.labels" (index . 0) | nindent 2 }}
+  app.kubernetes.io/component: {{ index . 1 | quote }}
+{{- end -}}
+
+{{/* Argument: (list $ name). */}}
+{{- define "meshfold.disruptionBudget" -}}
+{{- if (index . 0).Values.podDisruptionBudget.enabled }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "meshfold.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "meshfold.componentSelector" . | nindent 6 }}
+{{- end }}
 {{- end -}}
 
 {{- define "meshfold.votersName" -}}

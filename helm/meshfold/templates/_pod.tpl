@@ -6,6 +6,8 @@
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
 - name: MESHFOLD_STATE_DIR
   value: /var/lib/meshfold/node
+- name: MESHFOLD_JOIN_TOKEN_FILE
+  value: /etc/meshfold/join/token
 - name: MESHFOLD_CONFIG
   value: /etc/meshfold/meshfold.toml
 - name: MESHFOLD_NATS
@@ -20,17 +22,26 @@
 - name: MESHFOLD_READ
   value: {{ join "," . | quote }}
 {{- end }}
+{{- with $.Values.broker.externalUrl }}
+- name: MESHFOLD_INVITE_NATS
+  value: {{ . | quote }}
+{{- end }}
+{{- with $.Values.otel.jaegerUrl }}
+- name: MESHFOLD_JAEGER
+  value: {{ . | quote }}
+{{- end }}
 {{- $auth := $.Values.broker.auth }}
-{{- if eq $auth.method "creds" }}
+{{- $method := include "meshfold.authMethod" $ }}
+{{- if eq $method "creds" }}
 - name: MESHFOLD_CREDS
   value: /etc/meshfold/broker/{{ $auth.credsKey }}
-{{- else if eq $auth.method "nkey" }}
+{{- else if eq $method "nkey" }}
 - name: MESHFOLD_NKEY
   value: /etc/meshfold/broker/{{ $auth.nkeyKey }}
-{{- else if eq $auth.method "token" }}
+{{- else if eq $method "token" }}
 - name: MESHFOLD_TOKEN_FILE
   value: /etc/meshfold/broker/{{ $auth.tokenKey }}
-{{- else if eq $auth.method "user" }}
+{{- else if eq $method "user" }}
 - name: NATS_USER
   valueFrom: {secretKeyRef: {name: {{ $auth.existingSecret | quote }}, key: {{ $auth.userKey | quote }}}}
 - name: MESHFOLD_PASSWORD_FILE
@@ -54,6 +65,8 @@
   value: {{ .endpoint | quote }}
 - name: OTEL_EXPORTER_OTLP_PROTOCOL
   value: {{ .protocol | quote }}
+- name: OTEL_SERVICE_NAME
+  value: "{{ include "meshfold.fullname" $ }}-{{ default "voters" $part.name }}"
 - name: OTEL_RESOURCE_ATTRIBUTES
   value: k8s.pod.name=$(POD_NAME),k8s.namespace.name={{ $.Release.Namespace }}
 {{- with .sampler }}
@@ -70,7 +83,7 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- with $.Values.extraEnv }}
+{{- with concat $.Values.extraEnv (default list $part.env) }}
 {{ toYaml . }}
 {{- end }}
 {{- end -}}
@@ -79,8 +92,9 @@
 {{- define "meshfold.mounts" -}}
 - {name: state, mountPath: /var/lib/meshfold}
 - {name: tmp, mountPath: /tmp}
+- {name: join, mountPath: /etc/meshfold/join}
 - {name: config, mountPath: /etc/meshfold/meshfold.toml, subPath: meshfold.toml, readOnly: true}
-{{- if not (has .Values.broker.auth.method (list "mesh" "none")) }}
+{{- if not (has (include "meshfold.authMethod" .) (list "mesh" "none")) }}
 - {name: broker, mountPath: /etc/meshfold/broker, readOnly: true}
 {{- end }}
 {{- if .Values.broker.tls.existingSecret }}
@@ -91,13 +105,13 @@
 {{- end }}
 {{- end -}}
 
-{{/* Volumes of every node, except the one for its state. Argument: $. */}}
+{{/* Volumes of every node, except those for its state and its join token. Argument: $. */}}
 {{- define "meshfold.volumes" -}}
 - name: tmp
   emptyDir: {sizeLimit: 64Mi}
 - name: config
   configMap: {name: "{{ include "meshfold.fullname" . }}-config"}
-{{- if not (has .Values.broker.auth.method (list "mesh" "none")) }}
+{{- if not (has (include "meshfold.authMethod" .) (list "mesh" "none")) }}
 - name: broker
   secret: {secretName: {{ .Values.broker.auth.existingSecret | quote }}, defaultMode: 0440}
 {{- end }}
@@ -110,26 +124,22 @@
 {{- end }}
 {{- end -}}
 
-{{/* The container of a node. Argument: (list $ component additional-env additional-mounts). */}}
+{{/* The container of a node. Argument: (list $ component). */}}
 {{- define "meshfold.container" -}}
 {{- $ := index . 0 -}}
 {{- $part := index . 1 -}}
 - name: node
-  image: {{ include "meshfold.image" $ | quote }}
-  imagePullPolicy: {{ $.Values.image.pullPolicy }}
+  {{- include "meshfold.image" . | nindent 2 }}
   args: [node, run]
   env:
     {{- include "meshfold.env" (list $ $part) | nindent 4 }}
-    {{- with index . 2 }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
   {{- with $.Values.extraEnvFrom }}
   envFrom: {{- toYaml . | nindent 4 }}
   {{- end }}
   ports:
     - {name: http, containerPort: {{ $.Values.health.port }}, protocol: TCP}
   startupProbe:
-    httpGet: {path: /healthz/startup, port: http}
+    httpGet: {path: /livez, port: http}
     {{- toYaml $.Values.probes.startup | nindent 4 }}
   readinessProbe:
     httpGet: {path: /readyz, port: http}
@@ -141,9 +151,6 @@
   securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
   volumeMounts:
     {{- include "meshfold.mounts" $ | nindent 4 }}
-    {{- with index . 3 }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
 {{- with $.Values.extraContainers }}
 {{ toYaml . }}
 {{- end }}
@@ -153,16 +160,15 @@
 {{- define "meshfold.podBasics" -}}
 {{- $ := index . 0 -}}
 {{- $part := index . 1 -}}
-serviceAccountName: "{{ include "meshfold.serviceAccount" $ }}"
 automountServiceAccountToken: false
 # Kubernetes would add a variable for each service, and a node could take them for its settings.
 enableServiceLinks: false
 terminationGracePeriodSeconds: {{ $.Values.terminationGracePeriodSeconds }}
 securityContext: {{- toYaml $.Values.podSecurityContext | nindent 2 }}
-{{- with $.Values.image.pullSecrets }}
+{{- with concat $.Values.global.imagePullSecrets $.Values.image.pullSecrets (dig "image" "pullSecrets" list $part) }}
 imagePullSecrets:
   {{- range . }}
-  - {name: {{ . | quote }}}
+  - {{ kindIs "map" . | ternary . (dict "name" .) | toJson }}
   {{- end }}
 {{- end }}
 {{- with $part.priorityClassName }}
@@ -179,8 +185,42 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{/* Annotations of every pod: those of the component, and a checksum that restarts the pods when the configuration changes. */}}
 {{- define "meshfold.podAnnotations" -}}
 {{- $ := index . 0 -}}
+kubectl.kubernetes.io/default-container: node
 checksum/config: {{ toToml (dict "node" $.Values.config) | sha256sum }}
 {{- with (index . 1).podAnnotations }}
 {{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/* Keeps the pods of voters or NATS servers on different Kubernetes nodes and zones. Argument: (list $ name). */}}
+{{- define "meshfold.spread" -}}
+{{- $pods := dict "matchLabels" (include "meshfold.componentSelector" . | fromYaml) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $pods -}}
+affinity:
+  podAntiAffinity:
+    {{- if eq (index . 0).Values.voters.antiAffinity "hard" }}
+    requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
+    {{- else }}
+    preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
+    {{- end }}
+topologySpreadConstraints:
+  - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {{ toJson $pods }}}
+{{- end -}}
+
+{{/* The volume `state` of a StatefulSet. It follows the list of the pod's other volumes. Argument: (list $ size). */}}
+{{- define "meshfold.stateVolume" -}}
+{{- $persistence := (index . 0).Values.voters.persistence -}}
+{{- if $persistence.enabled }}
+  volumeClaimTemplates:
+    - metadata:
+        name: state
+      spec:
+        accessModes: {{- toYaml $persistence.accessModes | nindent 10 }}
+        {{- with $persistence.storageClass }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources: {requests: {storage: {{ index . 1 | quote }}}}
+{{- else }}
+        - {name: state, emptyDir: {}}
 {{- end }}
 {{- end -}}

@@ -1,3 +1,4 @@
+{{- define "meshfold.objects.configmap" }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -6,3 +7,4 @@ metadata:
 data:
   meshfold.toml: |
     {{- toToml (dict "node" .Values.config) | nindent 4 }}
+{{- end }}

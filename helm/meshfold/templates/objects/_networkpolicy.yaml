@@ -1,3 +1,4 @@
+{{- define "meshfold.objects.networkpolicy" }}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -6,7 +7,9 @@ metadata:
   labels: {{- include "meshfold.labels" . | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {{- include "meshfold.selector" . | nindent 6 }}
+    matchLabels:
+      {{- include "meshfold.selector" . | nindent 6 }}
+      meshfold/node: "true"
   policyTypes:
     - Ingress
     {{- if .Values.networkPolicy.restrictEgress }}
@@ -26,8 +29,14 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+    {{- if not .Values.broker.url }}
+    - to:
+        - podSelector:
+            matchLabels: {{- include "meshfold.componentSelector" (list $ "nats") | nindent 14 }}
+    {{- end }}
     {{- with .Values.networkPolicy.egressTo }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
   {{- end }}
+{{- end }}
 {{- end }}

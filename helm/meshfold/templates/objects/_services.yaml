@@ -1,3 +1,4 @@
+{{- define "meshfold.objects.services" }}
 # Gives the voters stable host names. The names also resolve before the pods are ready, because voters need each other to start.
 apiVersion: v1
 kind: Service
@@ -25,6 +26,9 @@ metadata:
     app.kubernetes.io/component: metrics
 spec:
   type: ClusterIP
-  selector: {{- include "meshfold.selector" . | nindent 4 }}
+  selector:
+    {{- include "meshfold.selector" . | nindent 4 }}
+    meshfold/node: "true"
   ports:
     - {name: http, port: {{ .Values.health.port }}, targetPort: http, protocol: TCP}
+{{- end }}

@@ -1,0 +1,168 @@
+"""The life of one release on a real cluster, at 1,000 events a second. The tests run in order: tools/cluster_test.sh."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from one_node_cluster import WAIT_S, Cluster, eventually, run
+
+pytestmark = pytest.mark.timeout(3 * WAIT_S)
+
+HERE = Path(__file__).parent
+CHART = HERE.parent / "meshfold"
+VOTERS = "demo-meshfold-voters"
+TIMEOUT = f"--timeout={WAIT_S}s"
+IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
+VALUES: dict[str, Any] = {
+    "image": dict(zip(("repository", "tag"), IMAGE.split(":"), strict=True)),
+    "voters": {"replicas": 3},
+    "workers": [
+        {"name": "source", "app": "numbers_app:publish", "owns": ["line"], "strategy": {"type": "Recreate"}},
+        {"name": "sink", "app": "numbers_app:count"},
+    ],
+    "workerDefaults": {"replicas": 1, "env": [{"name": "PYTHONPATH", "value": "/app"}]},
+    "extraVolumes": [{"name": "app", "configMap": {"name": "app"}}],
+    "extraVolumeMounts": [{"name": "app", "mountPath": "/app"}],
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    running = Cluster(tmp_path_factory.mktemp("cluster"), IMAGE)
+    run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+    run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'}")
+    yield
+    running.stop()
+
+
+@pytest.fixture(autouse=True)
+def logs() -> Iterator[None]:
+    """Print the pods and their logs, which pytest shows for a failed test."""
+    yield
+    for command in ("get pods", "logs --all-containers --ignore-errors --prefix --tail=25 -l helm.sh/chart"):
+        subprocess.run(["kubectl", *command.split()], check=False)
+
+
+def install(*options: str) -> None:
+    run(
+        "helm",
+        "upgrade",
+        "--install",
+        "demo",
+        CHART,
+        "--values=-",
+        "--wait",
+        TIMEOUT,
+        *options,
+        given=json.dumps(VALUES),
+    )
+    run("helm", "test", "demo", "--logs", TIMEOUT)
+
+
+def meshfold(*arguments: str) -> Any:
+    return json.loads(run("kubectl", "exec", f"{VOTERS}-0", "--", "meshfold", *arguments, "--json"))
+
+
+def voters(count: int = 3) -> set[str]:
+    """Wait until there are so many voters and all respond. Return their names."""
+
+    def complete() -> set[str]:
+        found = meshfold("voter", "ls")["voters"]
+        assert [one["responds"] and one["role"] != "learner" for one in found] == [True] * count, found
+        return {one["name"] for one in found}
+
+    return set(eventually(complete))
+
+
+def flowing() -> dict[str, int]:
+    """Wait until the sink has received more events, and return its ledger."""
+
+    def ledger() -> Any:
+        return json.loads(run("kubectl", "exec", "deployment/demo-meshfold-sink", "--", "cat", "ledger"))
+
+    before = eventually(ledger)["received"]
+    eventually(lambda: ledger()["received"] > before + 2000)
+    return dict(ledger())
+
+
+@contextmanager
+def nothing_lost() -> Iterator[None]:
+    before = flowing()
+    yield
+    after = flowing()
+    assert (after["missing"], after["repeated"]) == (before["missing"], 0)
+    assert eventually(lambda: meshfold("audit", "flow"))["unexplained"] == 0
+
+
+def restart(what: str) -> None:
+    run("kubectl", "rollout", "restart", what)
+    run("kubectl", "rollout", "status", what, TIMEOUT)
+
+
+def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:
+    install()
+    voters()
+    assert flowing()["missing"] == 0
+
+
+def test_a_rolling_restart_of_the_voters_loses_nothing() -> None:
+    before = voters()
+    with nothing_lost():
+        restart(f"statefulset/{VOTERS}")
+        assert voters() == before
+
+
+def test_deleting_the_pod_of_the_leader_loses_nothing() -> None:
+    with nothing_lost():
+        ordinal = eventually(lambda: meshfold("voter", "ls")["leader"]).split("-")[1]
+        run("kubectl", "delete", "pod", f"{VOTERS}-{ordinal}")
+        voters()
+
+
+def test_the_first_voter_is_replaced_when_its_volume_is_lost() -> None:
+    with nothing_lost():
+        run("kubectl", "delete", f"persistentvolumeclaim/state-{VOTERS}-0", f"pod/{VOTERS}-0")
+        assert "voter-0" not in voters()
+
+
+def test_a_rolling_restart_of_nats_loses_nothing() -> None:
+    with nothing_lost():
+        restart("statefulset/demo-meshfold-nats")
+
+
+def test_a_replaced_worker_is_retired() -> None:
+    def sources() -> set[str]:
+        return {one["name"] for one in meshfold("node", "ls")["nodes"] if one["name"].startswith("source-")}
+
+    before = eventually(sources)
+    with nothing_lost():
+        restart("deployment/demo-meshfold-source")
+        eventually(lambda: sources().isdisjoint(before))
+
+
+def test_upgrades_add_and_remove_voters_and_keep_a_majority() -> None:
+    before = voters()
+    with nothing_lost():
+        install("--set=voters.replicas=5")
+        assert voters(5) > before
+        install()
+        assert voters() == before
+    with pytest.raises(AssertionError, match="must be a majority"):
+        install("--set=voters.replicas=1")
+
+
+def test_uninstall_keeps_volumes_and_passphrase_and_a_new_release_continues_the_mesh() -> None:
+    before = voters()
+    run("helm", "uninstall", "demo", "--wait", "--cascade=foreground", TIMEOUT)
+    left = run("kubectl", "get", "secrets,statefulsets,deployments,roles", "--output=name")
+    assert left.split() == ["secret/demo-meshfold-root"]
+    install()
+    assert voters() == before
+    flowing()

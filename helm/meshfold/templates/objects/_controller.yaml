@@ -1,0 +1,62 @@
+{{- define "meshfold.objects.controller" }}
+{{- $full := include "meshfold.fullname" . }}
+{{- $workers := dict }}
+{{- range include "meshfold.workers" . | fromJsonArray }}
+{{- $selector := include "meshfold.componentSelector" (list $ .name) | replace ": " "=" | replace "\"" "" | replace "\n" "," }}
+{{- $_ := set $workers .name (dict "selector" $selector "owns" .owns) }}
+{{- end }}
+{{- $root := .Values.mesh.root }}
+{{- $plan := dict "mesh" .Values.mesh.name "url" (include "meshfold.brokerUrl" .) "voters" .Values.voters.replicas "workers" $workers }}
+{{- $plan = merge $plan (dict "root_secret" (include "meshfold.rootSecret" .) "root_entry" $root.passphraseKey) }}
+{{- $_ := set $plan "generate_passphrase" (empty $root.existingSecret) }}
+# The controller adds join tokens, the accounts for NATS and the names of the voters. Helm keeps entries that it did not write.
+apiVersion: v1
+kind: Secret
+metadata: {{- include "meshfold.metadata" (list $ "mesh") | nindent 2 }}
+data:
+  plan: {{ toJson $plan | b64enc }}
+{{- if not $root.existingSecret }}
+---
+# The controller adds the passphrase. The secret outlives the release, as the volumes do.
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "meshfold.metadata" (list $ "root") | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+{{- end }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ $full }}-mesh"], verbs: [get, patch]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ include "meshfold.rootSecret" . }}"], verbs: [get{{ if not $root.existingSecret }}, patch{{ end }}]}
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "{{ $full }}-voters"}
+subjects: [{kind: ServiceAccount, name: "{{ $full }}-voters", namespace: {{ .Release.Namespace | quote }}}]
+{{- end }}
+
+{{/* A container of the controller. Only these containers have an API token. Argument: (list $ role). */}}
+{{- define "meshfold.controllerContainer" -}}
+{{- $ := index . 0 -}}
+- name: {{ index . 1 }}
+  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
+  # -I: never import from the volume, to which the node and its app can write.
+  command: [python, -I, -m, meshfold.mesh.deploy.kubernetes, {{ index . 1 }}, "{{ include "meshfold.fullname" $ }}-mesh"]
+  workingDir: /
+  env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
+  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
+  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
+  volumeMounts:
+    {{- include "meshfold.mounts" $ | nindent 4 }}
+    - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+{{- end -}}

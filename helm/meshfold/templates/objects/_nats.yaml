@@ -1,0 +1,126 @@
+{{- define "meshfold.objects.nats" }}
+{{- if not .Values.broker.url }}
+{{- $component := list $ "nats" }}
+{{- $full := include "meshfold.fullname" . }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+data:
+  nats-server.conf: {{ include "meshfold.natsConfig" . | quote }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "meshfold.metadata" $component | nindent 2 }}
+  annotations: {{ toJson .Values.nats.service.annotations }}
+spec:
+  type: {{ .Values.nats.service.type }}
+  selector: {{- include "meshfold.componentSelector" $component | nindent 4 }}
+  ports: [{name: nats, port: 4222, targetPort: nats, protocol: TCP}]
+---
+# The servers find each other by these names, also before they are ready.
+apiVersion: v1
+kind: Service
+metadata: {{- include "meshfold.metadata" (list $ "nats-peers") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "meshfold.componentSelector" $component | nindent 4 }}
+  ports: [{name: cluster, port: 6222, protocol: TCP}]
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+spec:
+  replicas: {{ min 3 .Values.voters.replicas }}
+  serviceName: "{{ $full }}-nats-peers"
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "meshfold.componentSelector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "meshfold.labels" . | nindent 8 }}
+        app.kubernetes.io/component: nats
+      annotations:
+        checksum/config: {{ include "meshfold.natsConfig" . | sha256sum }}
+    spec:
+      {{- include "meshfold.podBasics" (list $ .Values.voters) | nindent 6 }}
+      {{- include "meshfold.spread" $component | nindent 6 }}
+      containers:
+        - name: nats
+          {{- include "meshfold.image" (list $ dict) | nindent 10 }}
+          command: [nats-server, --config, /etc/nats/nats-server.conf, --name, $(POD_NAME)]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: ROUTE_PASSWORD
+              valueFrom: {secretKeyRef: {name: "{{ $full }}-mesh", key: route-password}}
+            {{- range until 3 }}
+            - name: ROUTE_{{ . }}
+              value: '"nats://route:$(ROUTE_PASSWORD)@{{ $full }}-nats-{{ . }}.{{ $full }}-nats-peers:6222"'
+            {{- end }}
+          ports:
+            - {name: nats, containerPort: 4222, protocol: TCP}
+            - {name: monitor, containerPort: 8222, protocol: TCP}
+          # A rolling update continues when the streams of this server have caught up.
+          startupProbe: {httpGet: {path: /healthz, port: monitor}, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 300}
+          readinessProbe: {httpGet: {path: "/healthz?js-server-only=true", port: monitor}, periodSeconds: 5, timeoutSeconds: 5}
+          livenessProbe: {httpGet: {path: "/healthz?js-enabled-only=true", port: monitor}, periodSeconds: 30, timeoutSeconds: 5}
+          lifecycle:
+            # SIGUSR2 makes the server ask its clients to move to another one. It exits when they have left.
+            preStop: {exec: {command: [sh, -c, "kill -USR2 1"]}}
+          resources: {{- toYaml .Values.nats.resources | nindent 12 }}
+          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
+          volumeMounts:
+            - {name: config, mountPath: /etc/nats, readOnly: true}
+            - {name: state, mountPath: /var/lib/meshfold}
+      volumes:
+        # The pod starts when the first voter has created the mesh and published its accounts.
+        - name: config
+          projected:
+            sources:
+              - configMap: {name: "{{ $full }}-nats"}
+              - secret: {name: "{{ $full }}-mesh", items: [{key: accounts.conf, path: accounts.conf}]}
+        {{- include "meshfold.stateVolume" (list $ .Values.nats.storageSize) }}
+{{- include "meshfold.disruptionBudget" $component }}
+{{- if .Values.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "meshfold.componentSelector" $component | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: nats, protocol: TCP}]
+    - from:
+        - podSelector:
+            matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "meshfold.natsConfig" -}}
+listen: 4222
+http: 8222
+max_control_line: 65536
+max_payload: 1048576
+lame_duck_grace_period: 10s
+lame_duck_duration: 30s
+jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | quote }} }
+include accounts.conf
+{{- if gt (int .Values.voters.replicas) 1 }}
+cluster {
+  name: meshfold
+  port: 6222
+  no_advertise: true
+  ping_interval: "2s"
+  ping_max: 3
+  authorization { user: route, password: $ROUTE_PASSWORD }
+  routes: [$ROUTE_0, $ROUTE_1, $ROUTE_2]
+}
+{{- end }}
+{{ .Values.nats.extraConfig }}
+{{- end -}}

@@ -1,0 +1,94 @@
+{{- define "meshfold.objects.workers" }}
+{{- range $workers := include "meshfold.workers" . | fromJsonArray }}
+{{- $component := list $ .name }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+spec:
+  {{- if not .autoscaling.enabled }}
+  replicas: {{ .replicas }}
+  {{- end }}
+  strategy: {{ toJson .strategy }}
+  selector:
+    matchLabels: {{- include "meshfold.componentSelector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "meshfold.labels" $ | nindent 8 }}
+        app.kubernetes.io/component: {{ .name | quote }}
+        meshfold/node: "true"
+        {{- with .podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations: {{- include "meshfold.podAnnotations" (list $ .) | nindent 8 }}
+    spec:
+      {{- include "meshfold.podBasics" (list $ .) | nindent 6 }}
+      serviceAccountName: "{{ include "meshfold.serviceAccount" $ }}"
+      affinity: {{ toJson .affinity }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
+      {{- with $.Values.extraInitContainers }}
+      initContainers: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      containers: {{- include "meshfold.container" (list $ .) | nindent 8 }}
+      volumes:
+        {{- include "meshfold.volumes" $ | nindent 8 }}
+        # The pod starts when the controller has created this token.
+        - name: join
+          secret:
+            secretName: "{{ include "meshfold.fullname" $ }}-mesh"
+            items: [{key: "token.{{ prepend .owns .name | join "." }}", path: token}]
+            defaultMode: 0440
+        # The pod that replaces this one joins again, with another name.
+        - name: state
+          emptyDir: {}
+{{- include "meshfold.disruptionBudget" $component }}
+{{- if .autoscaling.enabled }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: "{{ include "meshfold.fullname" $ }}-{{ .name }}"}
+  minReplicas: {{ .autoscaling.minReplicas }}
+  maxReplicas: {{ .autoscaling.maxReplicas }}
+  metrics:
+    - type: Resource
+      resource:
+        name: cpu
+        target: {type: Utilization, averageUtilization: {{ .autoscaling.targetCPUUtilizationPercentage }}}
+{{- end }}
+{{- if .service.ports }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "meshfold.metadata" $component | nindent 2 }}
+  annotations: {{ toJson .service.annotations }}
+spec:
+  type: {{ .service.type }}
+  selector: {{- include "meshfold.componentSelector" $component | nindent 4 }}
+  ports: {{ toJson .service.ports }}
+{{- if $.Values.networkPolicy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "meshfold.componentSelector" $component | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        {{- range .service.ports }}
+        - {port: {{ default .port .targetPort }}, protocol: {{ default "TCP" .protocol }}}
+        {{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}

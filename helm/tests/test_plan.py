@@ -1,0 +1,34 @@
+"""The decisions of the chart's controller."""
+
+from __future__ import annotations
+
+from meshfold.mesh.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
+
+DAY_MS = 86_400_000
+
+
+def test_voters_are_added_first_and_silent_ones_are_removed_before_others() -> None:
+    steps = voter_changes(["a", "new"], {"a": True, "b": True, "c": False})
+    assert steps == [("add", "new"), ("remove", "c"), ("remove", "b")]
+
+
+def test_no_voter_is_removed_before_every_pod_has_reported() -> None:
+    assert voter_changes(["a", None, "c"], {"a": True, "b": False}) == [("add", "c")]
+
+
+def test_a_silent_member_is_kept_while_it_may_be_a_pod_that_is_cut_off() -> None:
+    members = [{"id": "1", "alive": True}, {"id": "2", "alive": False}]
+    assert gone_members(members, pods=2) == set()
+    assert gone_members(members, pods=1) == {"2"}
+
+
+def test_a_kind_does_not_claim_the_members_of_a_kind_with_a_longer_name() -> None:
+    assert of_fleet("web", "web-0123abcd")
+    assert not of_fleet("web", "web-api-0123abcd")
+
+
+def test_a_token_is_due_after_half_of_its_time_or_uses() -> None:
+    token = {"expires_ms": 30 * DAY_MS, "uses": 1000, "used": 499}
+    assert not is_due(token, 14 * DAY_MS)
+    assert is_due(token, 16 * DAY_MS)
+    assert is_due({**token, "used": 500}, 0)

@@ -1,0 +1,62 @@
+"""The containers of the chart: `python -m meshfold.mesh.deploy.kubernetes prepare SECRET | control SECRET | test HOST...`."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.deploy.kubernetes.controller import Controller
+from meshfold.mesh.deploy.kubernetes.pod import VoterPod, log
+from meshfold.mesh.deploy.kubernetes.prepare import prepare
+from meshfold.mesh.deploy.kubernetes.probes import require_voter
+
+__all__ = ()
+
+PAUSE_S: Final = 3.0
+PAUSE_S_MAX: Final = 20.0
+TEST_S: Final = 240.0
+
+
+def _retry(work: Callable[[], None], timeout_s: float = math.inf) -> None:
+    """Call `work` until it succeeds, and log each new reason why it did not. Exit with 1 after the timeout."""
+    deadline, reason, pause_s = time.monotonic() + timeout_s, "", 1.0
+    while time.monotonic() < deadline:
+        try:
+            return work()
+        except MeshfoldError as error:
+            if str(error) != reason:
+                log.warning("waiting: %s", reason := str(error))
+        time.sleep(pause_s := min(1.5 * pause_s, PAUSE_S_MAX))
+    sys.exit(1)
+
+
+def _main(role: str, *arguments: str) -> None:
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
+    port = int(os.environ["MESHFOLD_HEALTH_LISTEN"].rpartition(":")[2])
+    if role == "test":
+        for host in arguments:
+            _retry(partial(require_voter, host, port), TEST_S)
+            log.info("%s is a ready voter", host)
+        return
+    pod = partial(VoterPod, arguments[0], os.environ["POD_NAME"], Path(os.environ["MESHFOLD_STATE_DIR"]))
+    if role == "prepare":
+        _retry(lambda: prepare(pod(), Path(os.environ["MESHFOLD_JOIN_TOKEN_FILE"])))
+        return
+    controller = Controller(port)
+    while True:
+        _retry(lambda: controller.step(pod()))
+        time.sleep(PAUSE_S)
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

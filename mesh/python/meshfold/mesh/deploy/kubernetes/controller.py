@@ -1,0 +1,109 @@
+"""Makes the mesh match its release. Every voter's pod reports its node; the pod of the leader makes the changes."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from typing import Any, Final
+
+from meshfold.mesh.deploy.kubernetes import api
+from meshfold.mesh.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
+from meshfold.mesh.deploy.kubernetes.pod import VoterPod, log
+from meshfold.mesh.deploy.kubernetes.prepare import renew_issuer
+from meshfold.mesh.deploy.kubernetes.probes import leads
+from meshfold.mesh.deploy.kubernetes.tokens import renew_tokens
+
+__all__ = ("Controller",)
+
+#: How often the mesh is checked while neither the release nor its pods change.
+CHECK_S: Final = 300.0
+#: A member is retired when it has had no pod for this long.
+GONE_S: Final = 20.0
+
+
+class Controller:
+    """The controller of one pod. Every step can be repeated, so another pod can continue at any time.
+
+    :param port: the health port of the pod's node
+    """
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._checked: object = None
+        self._next_check = -math.inf
+        #: id of a member without a pod -> when this was first seen
+        self._gone: dict[str, float] = {}
+
+    def step(self, pod: VoterPod) -> None:
+        """Do what is due.
+
+        :raises ConfigError: if a command or the Kubernetes API fails; the next step tries again
+        """
+        if (node := pod.node()) is None:
+            return
+        pod.publish({f"node.{pod.ordinal}": node})
+        authority = renew_issuer(pod)
+        if authority is None or not leads(self._port):
+            self._checked, self._gone = None, {}
+            return
+        # A NATS server that starts must know the revoked logins.
+        pod.publish({"accounts.conf": authority.accounts.config()})
+        pods = {name: api.running_pods(worker.selector) for name, worker in pod.plan.workers.items()}
+        if self._checked == (pod.entries, pods) and time.monotonic() < self._next_check:
+            return
+        renew_tokens(pod)
+        _change_voters(pod)
+        settled = self._retire_members(pod, pods) and self._checked == (pod.entries, pods)
+        self._checked = pod.entries, pods
+        self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
+
+    def _retire_members(self, pod: VoterPod, pods: dict[str, list[str]]) -> bool:
+        """Retire the members whose pods are gone. Return whether all others are alive."""
+        members = [one for one in pod.run("node", "ls")["nodes"] if not one["voter"]]
+        now, silent, gone = time.monotonic(), 0, _former_voters(pod, members)
+        for kind in [name for key, name in pod.entries.items() if key.startswith("kind.")]:
+            ours = [one for one in members if of_fleet(kind, one["name"])]
+            if not ours and kind not in pod.plan.workers:
+                pod.delete(f"kind.{kind}")
+            silent += sum(not one["alive"] for one in ours)
+            gone |= gone_members(ours, len(pods.get(kind, ())))
+        self._gone = {member: self._gone.get(member, now) for member in gone}
+        for member, since in self._gone.items():
+            if now - since >= GONE_S:
+                pod.run("node", "retire", member)
+                log.info("retired %s, because its pod is gone", pod.run("node", "rm", member)["name"])
+        return not silent and not gone
+
+
+def _wanted_voters(pod: VoterPod) -> list[str | None]:
+    return [pod.entries.get(f"node.{ordinal}") for ordinal in range(pod.plan.voters)]
+
+
+def _change_voters(pod: VoterPod) -> None:
+    voters, wanted = pod.run("voter", "ls")["voters"], _wanted_voters(pod)
+    # A learner is a voter that is still being added. Adding it again continues that.
+    responds = {
+        one["name"]: one["responds"]
+        for one in voters
+        if one["role"] != "learner" or one["name"] not in wanted
+    }
+    for verb, name in voter_changes(wanted, responds):
+        for key in [key for key, node in pod.entries.items() if key.startswith("node.") and node == name]:
+            if verb == "remove":
+                # If the pod returns with its volume, it must join as a new node.
+                pod.publish({key.replace("node.", "retired."): name})
+                pod.delete(key)
+        pod.run("voter", verb, name, root=True)
+        log.info("voter %s %s: done", verb, name)
+
+
+def _former_voters(pod: VoterPod, members: list[dict[str, Any]]) -> set[str]:
+    """Return the ids of the silent members that ran in a voter's pod, and no longer have one."""
+    wanted = _wanted_voters(pod)
+    return {
+        one["id"]
+        for one in members
+        if None not in wanted and re.fullmatch(r"voter-\d(-[0-9a-f]+)?", one["name"])
+        if one["name"] not in wanted and not one["alive"]
+    }

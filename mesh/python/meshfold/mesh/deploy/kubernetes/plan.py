@@ -1,0 +1,73 @@
+"""What a release asks for, and which changes lead there. No input or output happens here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from meshfold.security.join import FLEET_SUFFIX_CHARS
+
+__all__ = ("TOKEN_DAYS", "Plan", "Worker", "gone_members", "is_due", "of_fleet", "voter_changes")
+
+TOKEN_DAYS: Final = 30
+
+
+class Worker(msgspec.Struct, frozen=True):
+    """A kind of workers."""
+
+    #: selects its pods
+    selector: str
+    #: owners of routes that its nodes may publish, besides their own names
+    owns: tuple[str, ...] = ()
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """The values of a release that concern the controller. The chart writes them into the release's Secret."""
+
+    mesh: str
+    #: where pods reach the NATS servers
+    url: str
+    voters: int
+    workers: dict[str, Worker]
+    #: the Secret with the passphrase of the root key, its entry, and whether to generate a missing passphrase
+    root_secret: str
+    root_entry: str
+    generate_passphrase: bool
+
+    def tokens(self) -> list[str]:
+        """Return the entries of the join tokens that pods need: `token.NAME`, and `.OWNER` for each owner that it grants."""
+        workers = [".".join(("token", name, *worker.owns)) for name, worker in self.workers.items()]
+        return [*(f"token.voter-{ordinal}" for ordinal in range(self.voters)), *workers]
+
+
+def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) -> list[tuple[str, str]]:
+    """Return the steps (`add` or `remove`, name) from the present voters to the wanted ones.
+
+    :param wanted: the node of each pod; None if the pod has not reported it. Then no voter is removed, because it may be that node.
+    :param responds: whether each present voter responds
+    """
+    added = [("add", name) for name in wanted if name is not None and name not in responds]
+    extra = [] if None in wanted else [name for name in responds if name not in wanted]
+    return added + [("remove", name) for name in sorted(extra, key=responds.__getitem__)]
+
+
+def of_fleet(fleet: str, name: str) -> bool:
+    """Whether a node of this name joined with the token `fleet`."""
+    return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
+
+
+def gone_members(members: Collection[Mapping[str, Any]], pods: int) -> set[str]:
+    """Return the ids of the members of one kind of workers that have no pod.
+
+    While fewer members are alive than pods run, a silent member may be a pod that is cut off. Then the result is empty.
+    """
+    silent = {one["id"] for one in members if not one["alive"]}
+    return silent if len(members) - len(silent) >= pods else set()
+
+
+def is_due(invite: Mapping[str, Any], now_ms: int) -> bool:
+    """Whether half of a token's time or uses is over."""
+    left_days = (invite["expires_ms"] - now_ms) / 86_400_000
+    return bool(left_days < TOKEN_DAYS / 2 or invite["used"] * 2 >= invite["uses"])

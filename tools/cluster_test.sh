@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Test the chart on a real Kubernetes with one node: tools/cluster_test.sh [ARGUMENTS OF PYTEST]
+#
+# Needs root on Debian, and micromamba to install Kubernetes into ${XDG_CACHE_HOME:-~/.cache}/meshfold. It builds the image,
+# unless MESHFOLD_TEST_IMAGE names one that the Docker engine has. The cluster has no connection to any network.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+programs=${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/meshfold/kubernetes
+
+if [[ ! -x $programs/bin/coredns ]]; then
+    micromamba create --quiet --yes --prefix "$programs" --channel conda-forge kubernetes=1.34 kubernetes-helm=4 etcd coredns
+fi
+if [[ ! -x /usr/lib/cni/bridge ]] || ! command -v containerd >/dev/null; then
+    apt-get update --quiet=2
+    apt-get install --yes --quiet=2 --no-install-recommends containerd containernetworking-plugins conntrack iproute2 iptables
+fi
+if [[ -z ${MESHFOLD_TEST_IMAGE:-} ]]; then
+    tools/bootstrap.sh
+    DOCKER_HOST=$(tools/docker.sh start)
+    trap 'tools/docker.sh stop' EXIT
+    export DOCKER_HOST MESHFOLD_TEST_IMAGE=meshfold-test/node:ci
+    tools/image.sh "$MESHFOLD_TEST_IMAGE"
+fi
+# When process 1 of these namespaces ends, the kernel removes every process, mount and network device of the cluster.
+PATH=$PATH:$programs/bin unshare --net --mount --pid --fork --kill-child --mount-proc \
+    bash -c '"$@" & wait $!' init .venv/bin/python -m pytest helm/cluster "$@"
