@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -84,3 +87,55 @@ def test_a_query_of_what_does_not_exist_is_found() -> None:
     ):
         with pytest.raises(AssertionError):
             check(wrong)
+
+
+#: Situations in which an alert must fire after 20 minutes, and must not after 2: (alert, series, a value for each minute).
+FIRES = [
+    ("NoProgress", "meshfold_broker_connected", "1x15 0x9"),
+    ("NoProgress", "meshfold_progress_age_seconds", "1x15 60+60x9"),
+    ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 0x9"),
+    # The only voter dies.
+    ("NoLeader", 'meshfold_consensus_is_leader{group="control"}', "1x15 stale"),
+    ("BridgeFailed", 'meshfold_bridge_state{state="failed"}', "_x15 1x9"),
+    ("BridgeStalled", "meshfold_route_stalled_seconds", "0x9 60+60x15"),
+    ("LosesEvents", "meshfold_route_dropped_total", "0x15 1x9"),
+    ("LosesEvents", "meshfold_queue_dropped_total", "0x15 1x9"),
+    # The first loss happens before the first scrape.
+    ("LosesEvents", "meshfold_route_dropped_total", "_x15 1225x9"),
+    ("SlowReader", "meshfold_queue_depth", "5x9 2000x15"),
+    ("RejectsFrames", "meshfold_rejected_total", "0x15 3x9"),
+    ("RejectsFrames", "meshfold_rejected_total", "_x15 3x9"),
+    ("GrantExpires", "meshfold_grant_expiry_timestamp_seconds", "87000x25"),
+    ("CredentialExpires", 'meshfold_credential_expiry_timestamp_seconds{kind="issuer"}', "605400x25"),
+    ("CredentialExpires", 'meshfold_credential_expiry_timestamp_seconds{kind="join_token"}', "605400x25"),
+    ("MemberSilent", 'meshfold_members{state="silent"}', "0x9 1x15"),
+    ("LosesSpans", 'meshfold_telemetry_spans_total{result="failed"}', "0x4 0+9x20"),
+]
+
+
+def test_every_alert_has_a_test_and_an_entry_in_the_handbook() -> None:
+    handbook = (FOLDER.parents[2] / "docs/operate/alerts.md").read_text()
+    names = {rule["alert"] for rule in ALERTS}
+    assert (
+        names == {f"Meshfold{name}" for name, _, _ in FIRES} == set(re.findall(r"Meshfold[A-Z]\w+", handbook))
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("alert", "series", "values"), FIRES)
+def test_an_alert_fires_in_prometheus(tmp_path: Path, alert: str, series: str, values: str) -> None:
+    if shutil.which("promtool") is None and not os.environ.get("CI"):
+        pytest.skip("promtool was not found: install Prometheus")
+    firing = f'count(ALERTS{{alertname="Meshfold{alert}",alertstate="firing"}})'
+    case = {
+        "interval": "1m",
+        "input_series": [{"series": series, "values": values}],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": "2m", "exp_samples": []},
+            {"expr": firing, "eval_time": "20m", "exp_samples": [{"labels": "{}", "value": 1}]},
+        ],
+    }
+    (tmp_path / "test.yaml").write_text(
+        json.dumps({"rule_files": [str(FOLDER / "alerts.yaml")], "tests": [case]})
+    )
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yaml"], check=True)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -14,10 +14,21 @@ from typing import Final
 
 from meshfold.core.errors import ConfigError
 
-__all__ = ("FileWriter", "read_named", "read_named_text", "write_private")
+__all__ = ("FileWriter", "as_config_error", "read_named", "read_named_text", "write_private")
 
 #: Seconds before `FileWriter` tries a failed write again.
 RETRY_S: Final = 1.0
+
+
+@contextlib.contextmanager
+def as_config_error(action: str) -> Generator[None]:
+    """Turn an `OSError` of the block into a `ConfigError` that names the action and the file."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(
+            f"cannot {action}: {error.filename}: {error.strerror}", item=str(error.filename)
+        ) from error
 
 
 def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes:

@@ -12,6 +12,7 @@ import typer
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.cli import (
+    backup,
     control,
     grants,
     keys,
@@ -23,6 +24,7 @@ from meshfold.mesh.cli import (
     queues,
     recover,
     routes,
+    service,
     status,
     top,
     trace,
@@ -74,6 +76,9 @@ app.command()(completion)
 nodes.register(members.node_app)
 app.command()(leader.leader)
 app.command()(recover.recover)
+app.command()(backup.backup)
+app.command()(backup.restore)
+app.add_typer(service.app, name="service")
 app.add_typer(new.app, name="new")
 app.command()(ui.ui)
 app.command()(top.top)

@@ -1,0 +1,169 @@
+"""Runs the commands of docs/operate on hosts that are network namespaces. The test starts the units' commands in place of systemd."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from machines import RUN_S, Machine, wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+HANDBOOK = Path(__file__).parents[1] / "docs/operate"
+CONTEXT = "--context node/context.json"
+#: The last number of each host's address. The new host `d` takes the address of `a`.
+ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "edge": 9}
+
+
+def ip(command: str) -> None:
+    subprocess.run(["ip", *command.split()], check=True)
+
+
+class Plant:
+    """Hosts at one switch."""
+
+    def __init__(self, folder: Path) -> None:
+        self._switch = f"mf{os.getpid()}-"
+        self._units: dict[tuple[str, str], subprocess.Popen[str]] = {}
+        self.hosts = {
+            name: Machine(folder / name, "ip", "netns", "exec", self._switch + name) for name in ADDRESSES
+        }
+
+    def wire(self) -> None:
+        ip(f"netns add {self._switch}")
+        ip(f"-n {self._switch} link add switch up type bridge")
+        for name, number in ADDRESSES.items():
+            space, hardware = self._switch + name, f"02:00:00:00:00:0{number}"
+            ip(f"netns add {space}")
+            ip(
+                f"-n {self._switch} link add to-{name} type veth peer name wire address {hardware} netns {space}"
+            )
+            for command in (f"addr add 10.78.0.{number}/24 dev wire", "link set wire up", "link set lo up"):
+                ip(f"-n {space} {command}")
+            if name != "d":
+                self.plug(name)
+
+    def plug(self, host: str) -> None:
+        ip(f"-n {self._switch} link set to-{host} master switch up")
+
+    def power_off(self, host: str) -> None:
+        """Cut the network first, so that no connection is closed."""
+        ip(f"-n {self._switch} link set to-{host} down")
+        for process in self.hosts[host].processes:
+            process.kill()
+            process.wait()
+
+    def follow(self, page: str, section: str = "") -> None:
+        """Run the commands of a page, or of one section."""
+        text = (HANDBOOK / page).read_text()
+        text = text.split(f"## {section}\n")[1].split("\n## ")[0] if section else text
+        commands = re.findall(r"^([a-d])[$#] (.*)$", text, re.MULTILINE)
+        assert commands
+        for host, line in commands:
+            self.run(host, line)
+
+    def run(self, host: str, line: str) -> None:
+        machine = self.hosts[host]
+        match shlex.split(re.sub("/var/lib/(meshfold/)?", f"{machine.folder}/", line)):
+            case ["scp", *files, target]:
+                for file in files:
+                    shutil.copy(machine.folder / file, self.hosts[target[:-1]].folder)
+            case ["rm", "-r", path]:
+                shutil.rmtree(path)
+            case ["systemctl", "enable" as verb, "--now", *units] | ["systemctl", verb, *units]:
+                for unit in units:
+                    self._systemctl(host, verb, unit)
+            case ["meshfold", "service", "install", *options]:
+                self._meshfold(machine, ["service", "install", "--out=.", "--user=root", *options])
+            case ["meshfold", *arguments]:
+                self._meshfold(machine, arguments)
+            case _:
+                raise AssertionError(f"unknown command: {line}")
+
+    def _meshfold(self, machine: Machine, arguments: list[str]) -> None:
+        """Run a command. One that asks the mesh is repeated while services start, as a person would do."""
+        errors = []
+
+        def succeeds() -> bool:
+            done = machine.meshfold(*arguments)
+            errors.append(done.stdout + done.stderr)
+            assert done.returncode == 0 or "--context" in arguments, errors
+            return done.returncode == 0
+
+        wait_for(succeeds, lambda: f"{arguments}: {errors[-1]}{machine.logs()[-3000:]}")
+
+    def _systemctl(self, host: str, verb: str, unit: str) -> None:
+        machine = self.hosts[host]
+        if verb in ("stop", "restart"):
+            self._units[host, unit].terminate()
+            self._units[host, unit].wait(RUN_S)
+        if verb != "stop":
+            path = machine.folder / f"{unit}.service"
+            if verb == "enable" and shutil.which("systemd-analyze"):
+                subprocess.run(["systemd-analyze", "verify", path], check=True)
+            settings = dict(re.findall(r"(\w+)=(.*)", path.read_text()))
+            command = settings["ExecStart"].replace("%H", host).replace("%S", str(machine.folder))
+            self._units[host, unit] = machine.start(
+                "env", *shlex.split(f"{settings.get('Environment', '')} {command}")
+            )
+
+    def works(self, host: str) -> None:
+        """Check that the voters decide, and that events of the edge node arrive afterwards."""
+        self.run(host, f"meshfold key rotate edge/host/memory {CONTEXT}")
+        self.run(host, f"meshfold route latest edge/host/memory {CONTEXT}")
+
+    def close(self) -> None:
+        for machine in self.hosts.values():
+            for process in machine.processes:
+                process.kill()
+            machine.stop()
+        for name in ("", *ADDRESSES):
+            subprocess.run(["ip", "netns", "del", self._switch + name], check=False)
+
+
+@pytest.fixture
+def plant(tmp_path: Path) -> Iterator[Plant]:
+    if not os.environ.get("CI") and (shutil.which("ip") is None or os.geteuid() != 0):
+        pytest.skip("network namespaces need root and iproute2")
+    made = Plant(tmp_path)
+    try:
+        made.wire()
+        yield made
+    finally:
+        made.close()
+
+
+def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_fourth(plant: Plant) -> None:
+    plant.follow("three-hosts.md")
+    plant.run("b", f"meshfold invite edge --out ../edge/token {CONTEXT}")
+    plant.hosts["edge"].start_meshfold("node", "run", "--dir=node", "--token-file=token", "--app=sampler")
+    plant.works("c")
+    for lost, other in ("ab", "bc", "ca"):
+        plant.power_off(lost)
+        plant.works(other)
+        plant.plug(lost)
+        plant.run(lost, "systemctl start meshfold-nats meshfold")
+        plant.run(other, f"meshfold route latest {lost}/host/memory {CONTEXT}")
+    plant.follow("maintenance.md")
+    plant.follow("recovery.md", "A lost NATS server")
+
+    for lost in "bc":
+        plant.power_off(lost)
+    plant.follow("recovery.md", "A lost majority")
+    plant.works("a")
+
+    plant.follow("backup.md", "Make a backup")
+    assert not (plant.hosts["a"].folder / "trial").exists()
+    assert b"context.json" not in (plant.hosts["d"].folder / "plant.backup").read_bytes()
+    plant.works("a")
+    plant.run("a", "scp root.key d:")
+    plant.power_off("a")
+    plant.plug("d")
+    plant.follow("backup.md", "Restore it")
+    plant.works("d")

@@ -1,0 +1,75 @@
+"""`meshfold backup` and `meshfold restore`."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from meshfold.mesh.cli.members import Folder, PassphraseFile, root_lock
+from meshfold.mesh.cli.options import AsJson
+from meshfold.mesh.cli.support import emit
+from meshfold.mesh.cli.voter_commands import KeyFile
+from meshfold.mesh.files import as_config_error, read_named, write_private
+
+__all__ = ("backup", "restore")
+
+File = Annotated[Path, typer.Argument(help="the file of the backup")]
+
+
+def backup(
+    file: File,
+    folder: Annotated[Path, typer.Option("--dir", help="the state folder of a voter")],
+    passphrase_file: PassphraseFile = None,
+    key_file: KeyFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Save the keys and the control log of a voter in an encrypted file. The voter may run.
+
+    Example: meshfold backup mesh.backup --dir ./mesh --key-file ./root.key
+    """
+    from meshfold.mesh.deploy.backup import create_backup
+
+    with as_config_error("create the backup"):
+        data = create_backup(folder, root_lock(passphrase_file, key_file, new=False))
+        write_private(file, data)
+    emit(
+        {"file": str(file), "bytes": len(data)},
+        as_json=as_json,
+        lines=lambda _: [f"wrote {len(data):,} bytes to {file}"],
+    )
+
+
+def restore(
+    file: File,
+    folder: Folder,
+    passphrase_file: PassphraseFile = None,
+    key_file: KeyFile = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", help="restore it; without this, the backup is only checked")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Restore a backup as the only voter of its mesh. Use it when all voters are lost.
+
+    Example: meshfold restore mesh.backup --dir ./mesh --key-file ./root.key --yes
+    """
+    from meshfold.mesh.deploy.backup import BACKUP_BYTES_MAX, restore_backup
+    from meshfold.mesh.voter.rebuild import MAY_BE_LOST
+
+    data, lock = read_named(file, BACKUP_BYTES_MAX, "FILE"), root_lock(passphrase_file, key_file, new=False)
+    with as_config_error("restore the backup"):
+        found = restore_backup(data, folder.absolute(), lock, dry_run=not yes)
+    lines = [
+        f"the backup has the voter {found.voter}, and the control log up to entry {found.last_index}",
+        *(f"restoring it retires the voter {name}" for name in found.retired),
+        "what was decided after the backup is lost:",
+        *(f"  {text}" for text in MAY_BE_LOST),
+        f"start it: meshfold node run --dir {folder}"
+        if yes
+        else "nothing was restored: repeat this with --yes",
+    ]
+    emit(
+        {**asdict(found), "restored": yes, "may_be_lost": MAY_BE_LOST}, as_json=as_json, lines=lambda _: lines
+    )

@@ -1,0 +1,111 @@
+"""The texts of the systemd units of a host, and the configuration of a cluster of NATS servers."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from meshfold.core.errors import ConfigError
+from meshfold.mesh.broker import BrokerAccounts, find_server
+from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
+from meshfold.mesh.enrolment.init_mesh import NATS_PORT
+
+__all__ = ("cluster_config", "nats_unit", "node_unit")
+
+CLUSTER_PORT: Final = 6222
+_UNIT: Final = """\
+[Unit]
+Description={description}
+Wants=network-online.target
+After=network-online.target time-sync.target {after}
+StartLimitIntervalSec=0
+
+[Service]
+User={user}
+ExecStart={command}
+Restart=always
+RestartSec=2
+TimeoutStopSec=60
+UMask=0077
+NoNewPrivileges=true
+PrivateTmp=true
+ProtectSystem=strict
+ProtectHome=read-only
+{more}
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def _quoted(word: object) -> str:
+    """Quote one word of a unit file, see systemd.syntax(7)."""
+    return json.dumps(str(word), ensure_ascii=False).replace("%", "%%")
+
+
+def _command(*words: object) -> str:
+    return " ".join(map(_quoted, words)).replace("$", "$$")
+
+
+def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
+    """Return the unit that runs the node of an absolute state folder, with further options of `meshfold node run`."""
+    more = (
+        f"ReadWritePaths={_quoted(folder)}",
+        f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')}",
+        "EnvironmentFile=-/etc/default/%N",
+    )
+    return _UNIT.format(
+        description="Meshfold node",
+        # Units stop in the reverse order, so the node can still send its last events.
+        after="meshfold-nats.service",
+        user=user,
+        command=_command(sys.executable, "-m", "meshfold.mesh", "node", "run", "--dir", folder, *options),
+        more="\n".join(more),
+    )
+
+
+def nats_unit(config: Path, user: str) -> str:
+    """Return the unit of a NATS server that is named after its host. It lets clients move to another server before it stops.
+
+    :raises ConfigError: if nats-server is not installed
+    """
+    return _UNIT.format(
+        description="NATS server of a Meshfold mesh",
+        after="",
+        user=user,
+        command=_command(find_server(), "--config", config) + " --name %H --store_dir %S/meshfold-nats",
+        more="StateDirectory=meshfold-nats\nKillSignal=SIGUSR2\nLimitNOFILE=65536",
+    )
+
+
+def cluster_config(accounts: BrokerAccounts, urls: str) -> str:
+    """Return one configuration for all servers of `urls`. It contains a new password with which they log in to each other.
+
+    :raises ConfigError: if the URLs have different ports
+    """
+    servers = [urlsplit(url) for url in urls.split(",")]
+    port, *others = {one.port or NATS_PORT for one in servers}
+    if others:
+        raise ConfigError(
+            f"the servers {urls} have different ports", fix="use one port on all hosts", item="--nats"
+        )
+    text = (
+        f"port: {port}\nmax_control_line: {CONTROL_LINE_BYTES}\nmax_payload: {PAYLOAD_BYTES}\n"
+        'lame_duck_duration: "30s"\njetstream { sync_interval: "1s" }\n'
+    )
+    if len(servers) > 1:
+        password = secrets.token_hex(24)
+        hosts = (one.netloc.removesuffix(f":{port}") for one in servers)
+        routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
+        text += (
+            f"cluster {{\n  name: meshfold\n  port: {CLUSTER_PORT}\n  no_advertise: true\n"
+            # Notice within seconds that a host has lost power. The default takes over a minute.
+            '  ping_interval: "2s"\n  ping_max: 3\n'
+            f'  authorization {{ user: route, password: "{password}" }}\n  routes: {routes}\n}}\n'
+        )
+    return text + accounts.config()
