@@ -104,7 +104,7 @@ class Workers:
     def disturb(self, chance: random.Random) -> None:
         """Kill a worker and start it again. Sometimes another one is paused for longer than its leases."""
         victim, other = chance.sample(list(WORKERS), 2)
-        time.sleep(chance.uniform(0, 0.1))
+        time.sleep(chance.uniform(0, 0.04))
         self._running[victim].kill()
         self._running[victim].join()
         if chance.random() < 0.2 and (pid := self._running[other].pid) and self._running[other].is_alive():

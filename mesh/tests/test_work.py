@@ -170,3 +170,12 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
             hub.graph.publish(NUMBERS, 2)
             await until(lambda: len(totals) >= 2)
         assert [one.value for one in totals] == [1, 3]
+
+
+async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        shared = hub.share(NUMBERS, contract="latest")
+        hub.graph.publish(NUMBERS, 1)
+        await shared.reached("durable", timeout=WAIT_S)
+        with pytest.raises(WiringError, match="needs every event"):
+            await a.singleton("totals")(add_up).ready(WAIT_S)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from meshfold._native import batch_events, unpack_events
 from meshfold.consensus import Token
-from meshfold.core import Event, Graph, MailboxDescriptor, ManualClock, Route, Schema, mean, route
+from meshfold.core import Event, Graph, MailboxDescriptor, ManualClock, Route, Schema, mean, route, value
 from meshfold.core.errors import WiringError
 from meshfold.mesh.queues.messages import LeaseQuery, Outcome, SettleQuery
 from meshfold.mesh.queues.queue_task import QueueTask, queue_spec
@@ -17,6 +17,7 @@ from meshfold.mesh.queues.settings import QueueSettings
 from meshfold.mesh.work.operators_task import Build, Wiring, singleton_spec
 from meshfold.mesh.work.placement import place
 from meshfold.mesh.work.records import JournalState, Record
+from meshfold.mesh.work.shuffle import Key, partitioned_specs
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.task_graph import Head, TaskGraph
 
@@ -132,6 +133,19 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
     host.graph.task.take(rows, [source.publish(rows, [4])])
     host.commit()
     assert [one.value for one in host.out[TOTALS]] == [3, 7]
+
+
+def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
+    wiring, source = Wiring.of("test", lambda graph: graph.connect(NUMBERS, TOTALS), None), Graph()
+    events = [source.publish(NUMBERS, at, key=str(at)) for at in range(-20, 20)]
+    ways: list[Key] = [None, value, int, str]
+    inboxes = set()
+    for by in ways:
+        host = Host(partitioned_specs("test", wiring, {NUMBERS: by}, 4, 1 << 20)[0])
+        host.graph.task.take(NUMBERS, events)
+        host.commit()
+        inboxes.add(tuple(one.value for (one,) in host.out.values()))
+    assert len(inboxes) == 1
 
 
 def test_wiring_that_would_lose_events_is_refused() -> None:

@@ -156,7 +156,7 @@ class QueueTask(Task):
         """
         settings, key = self.settings, (query.group, query.member)
         if new := key not in self._heard:
-            if query.group not in settings.groups and not settings.replicated:
+            if not settings.replicated and all(row[0] != query.group for row in self._table.groups()):
                 raise WiringError(
                     f"{settings.name} has no group {query.group}", fix="name it in `groups`", item="group"
                 )

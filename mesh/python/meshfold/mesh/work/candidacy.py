@@ -26,6 +26,8 @@ _log = logging.getLogger("meshfold.mesh")
 
 #: Seconds without campaigning after an error, in which another node can win.
 RETRY_S: Final = 1.0
+#: The same after a term was ended by another one.
+DEPOSED_S: Final = 0.25
 #: Seconds to wait for a node that has the commits in memory which the broker has lost.
 REPAIR_S: Final = 15.0
 
@@ -81,6 +83,7 @@ class Candidacy:
                     await self._lead(await self._candidate.campaign())
                 except (Fenced, NotLeader) as error:
                     _log.info("%s", error)
+                    await asyncio.sleep(DEPOSED_S)
                 except MeshfoldError as error:
                     if not may_pass(error):
                         raise

@@ -10,13 +10,13 @@ from typing import Final
 import msgspec
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
-from meshfold.mesh.durable import DurableLog, Follower, Origin, Sections
+from meshfold.mesh.durable import DurableLog, Follower, Origin, Sections, StoredBatch
 from meshfold.mesh.work.records import JournalState, Output, Record
 from meshfold.mesh.work.task import TaskSpec
 
 __all__ = ("Journal", "journal_bytes")
 
-#: Seconds that reading may make no progress, after which a stored record counts as lost.
+#: Seconds after which a stored record counts as lost, if the broker has nothing more to deliver.
 READ_S: Final = 5.0
 #: Records in a row that may be lost before the term ends.
 ATTEMPTS_MAX: Final = 4
@@ -55,6 +55,9 @@ class Journal:
         :raises Fenced: if a later term has begun
         :raises StoreDamaged: if the broker does not keep the records
         """
+        # Read first: a node that cannot must not fill the journal with claims, which would push the state out.
+        async for batch in self._follower.backlog():
+            self._apply(batch)
         for _ in range(ATTEMPTS_MAX):
             if await self._write(Record("claim", self._lease.token.number)):
                 return
@@ -103,27 +106,32 @@ class Journal:
         self._written += 1
         self._changes += 1
         self._changes_bytes += len(data)
-        with contextlib.suppress(StoreDamaged, TimeoutError):
+        with contextlib.suppress(StoreDamaged):
             batch = Sections(self._written, 1, b"", data)
             seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
             return seq if await self._read_back() else 0
         return 0
 
     async def _read_back(self) -> bool:
-        token = self._lease.token
-        while True:
-            async with asyncio.timeout(READ_S):
-                batch = await self._follower.next()
-            try:
-                counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=Record))
-            except msgspec.MsgspecError:
-                continue  # Not a record, for any term. If it was a commit, the next one is unreachable.
-            if self.state.token > token.number:
-                raise Fenced(
-                    f"another node has taken over {token.election}",
-                    name=token.election,
-                    token=token.number,
-                    highest=self.state.token,
-                )
-            if (batch.incarnation, batch.first_seq) == (self._origin.incarnation, self._written):
-                return counts
+        loop = asyncio.get_running_loop()
+        end = loop.time() + READ_S
+        while loop.time() < end or not self._follower.caught_up:
+            if (batch := await self._follower.poll()) is not None:
+                counts = self._apply(batch)
+                if (batch.incarnation, batch.first_seq) == (self._origin.incarnation, self._written):
+                    return counts
+        return False
+
+    def _apply(self, batch: StoredBatch) -> bool:
+        try:
+            counts = self.state.apply(msgspec.msgpack.decode(batch.payload or b"", type=Record))
+        except msgspec.MsgspecError:
+            return False  # Not a record, for any term. If it was a commit, the next one is unreachable.
+        if self.state.token > (token := self._lease.token).number:
+            raise Fenced(
+                f"another node has taken over {token.election}",
+                name=token.election,
+                token=token.number,
+                highest=self.state.token,
+            )
+        return counts

@@ -7,6 +7,7 @@ their ids, and each partition gets the events of all inputs in the order of the 
 from __future__ import annotations
 
 import json
+import logging
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -22,6 +23,8 @@ from meshfold.mesh.work.operators_task import OperatorsTask, Wiring
 from meshfold.mesh.work.task import FRAME_BYTES, STATE_BYTES_MAX, Task, TaskContext, TaskSpec
 
 __all__ = ("Key", "partitioned_specs")
+
+_log = logging.getLogger("meshfold.mesh")
 
 #: How the key of an event is found: by an expression, by a function of the value, or None for `event.key`.
 Key = Expr | Callable[[Any], str | int] | None
@@ -111,6 +114,8 @@ class _Shuffle(Task):
         keys = None if by is None or isinstance(by, Expr) else [_key_of(event, by) for event in events]
         parts = partition_events(events, len(self._inboxes), route.schema.kind, form, keys)
         if missing := len(events) - sum(count for count, _ in parts):
+            if not self._context.counters["no_key"]:
+                _log.warning("%s drops events of %s that have no key", self._context.graph.name, route.text)
             self._context.counters["no_key"] += missing
         return parts
 
@@ -122,9 +127,11 @@ class _Shuffle(Task):
 def _key_of(event: Event[Any], by: Callable[[Any], object]) -> str | None:
     """Return a key as the text that an expression with the same value has."""
     try:
-        key = plain_scalar(by(event.value))
+        key = by(event.value)
     except Exception:  # noqa: BLE001 - counted as `no_key`; one event must not stop the work
         return None
+    if not isinstance(key, int | str):
+        key = plain_scalar(key)
     if isinstance(key, int):
         return json.dumps(key)
     return key.encode(errors="replace").decode() if isinstance(key, str) else None

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from meshfold.core import Event, Graph, Route
+from meshfold.core.errors import WiringError
 from meshfold.mesh.runtime.work_names import TaskName
 
-__all__ = ("FRAME_BYTES", "STATE_BYTES_MAX", "Task", "TaskContext", "TaskSpec")
+__all__ = ("FRAME_BYTES", "STATE_BYTES_MAX", "Task", "TaskContext", "TaskSpec", "incomplete_input")
 
 #: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
 COMMIT_S: Final = 0.02
@@ -73,3 +74,12 @@ class TaskSpec:
     #: limit for the state and the outputs of one commit
     state_bytes: int
     commit_s: float = COMMIT_S
+
+
+def incomplete_input(route: Route[Any]) -> WiringError:
+    """Return the error for an input with the contract `latest`."""
+    return WiringError(
+        f"{route.text} has the contract `latest`, but work that fails over needs every event of its inputs",
+        fix="use a route with `at_least_once`",
+        item=route.text,
+    )

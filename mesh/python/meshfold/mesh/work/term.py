@@ -13,11 +13,12 @@ from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.durable import DurableLog, Follower, Sections, StoredBatch
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.work.journal import Journal
 from meshfold.mesh.work.records import Output
-from meshfold.mesh.work.task import FRAME_BYTES, TaskSpec
+from meshfold.mesh.work.task import FRAME_BYTES, TaskSpec, incomplete_input
 from meshfold.mesh.work.task_graph import TaskGraph
 
 __all__ = ("Term",)
@@ -128,6 +129,8 @@ class Term:
 
     def _events(self, batch: StoredBatch) -> list[Event[Any]]:
         route, counters = batch.route, self._graph.counters
+        if batch.schema_id == SNAPSHOT_SCHEMA:
+            raise incomplete_input(route)
         if missed := batch.missed + self._inputs.unreadable - self._unreadable:
             counters["missed"] += missed
             self._unreadable = self._inputs.unreadable

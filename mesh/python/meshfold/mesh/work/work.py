@@ -23,7 +23,7 @@ from meshfold.mesh.work.candidacy import Candidacy, may_pass
 from meshfold.mesh.work.journal import journal_bytes
 from meshfold.mesh.work.roster import Roster
 from meshfold.mesh.work.shuffle import WINDOW_BYTES
-from meshfold.mesh.work.task import TaskSpec
+from meshfold.mesh.work.task import TaskSpec, incomplete_input
 from meshfold.mesh.work.term import Term
 
 __all__ = ("TaskStatus", "Work")
@@ -203,6 +203,9 @@ class Work:
                     await self._wake.wait()
 
     async def _declare_routes(self) -> None:
+        for route in self._inputs:
+            if (stored := await self._log.state(route)) is not None and stored.contract == "latest":
+                raise incomplete_input(route)
         kept = dict.fromkeys(self._outputs, self._keep)
         for spec in self._specs:
             kept[spec.name.journal] = Retention(None, journal_bytes(spec))
