@@ -110,3 +110,59 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     assert voters.home.ask("key", "rotate", ">", "--context", "node/context.json")["epoch"] == 2
     voters.start(after["leader"])
     wait_for(lambda: not [one for one in voters.status()["problems"] if "voter" in one], voters.logs)
+
+
+@pytest.mark.slow
+def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Path) -> None:
+    machines = {name: Machine(tmp_path / name) for name in (*NAMES, "hub-4")}
+    first, second = machines["hub-1"], machines["hub-2"]
+    key, running = ("--key-file", str(tmp_path / "root.key")), dict[str, Any]()
+    first.ask("init", "--dir", "node", "--voter", "hub-1", "--grace", "2h", *key)
+    conf = (first.folder / "node" / "nats-server.conf").read_text().splitlines()
+    server = Server(tmp_path / "server", "\n".join(one for one in conf if not one.startswith("listen")))
+
+    def start(name: str, invited_at: Machine | None = None) -> None:
+        machine, runs = machines[name], machines[name].logs().count(" runs in mesh ")
+        machine.environ["NATS_URL"] = server.url
+        if invited_at is not None:
+            machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name, "--owner", "kiln")[
+                "token"
+            ]
+        running[name] = machine.start_meshfold("node", "run", "--dir", "node")
+        wait_for(lambda: machine.logs().count(" runs in mesh ") > runs, machine.logs)
+
+    def kill(*names: str) -> None:
+        for name in names:
+            running[name].kill()
+            running[name].communicate()
+
+    def responding(found: dict[str, Any]) -> dict[str, bool]:
+        return {row["name"]: row["responds"] for row in found["voters"]}
+
+    try:
+        start("hub-1")
+        for name in NAMES[1:]:
+            start(name, first)
+            assert first.ask("voter", "add", name, *key)["grace_s"] == 7200
+        kill("hub-1")
+        start("hub-4", second)
+        assert responding(second.ask("voter", "ls")) == {"hub-1": False, "hub-2": True, "hub-3": True}
+        assert [row["state"] for row in second.ask("invite", "--list")["invites"]] == ["used"] * 3
+        second.ask("grant", "issue", "hub-4", "edge/host/cpu", "--action", "DEBUG_READ")
+        assert set(responding(second.ask("voter", "replace", "hub-1", "hub-4", *key))) == {
+            *NAMES[1:],
+            "hub-4",
+        }
+        assert second.ask("voter", "grace", "12h") == {"grace_s": 43_200}
+        kill("hub-3", "hub-4")
+        assert "that is no majority" in second.meshfold("voter", "ls").stdout
+        wait_for(lambda: "grace period ends" in second.meshfold("status").stdout, second.logs)
+        kill("hub-2")
+        assert "may be lost" in second.meshfold("voter", "rebuild", "--dir", "node", *key).stdout
+        assert second.ask("voter", "rebuild", "--dir", "node", "--yes", *key)["retired"] == ["hub-3", "hub-4"]
+        start("hub-2")
+        assert responding(second.ask("voter", "ls")) == {"hub-2": True}
+    finally:
+        for machine in machines.values():
+            machine.stop()
+        server.kill()

@@ -214,3 +214,16 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
             await admin.add("hub-4")
         await flows(machines, "hub-4")
         assert not edge.session.runtime.opener.starts.fenced
+
+
+async def test_voters_that_crashed_while_they_stored_new_keys_lead_again(tmp_path: Path) -> None:
+    async with founded(tmp_path, *NAMES) as machines:
+        for name in NAMES:
+            store = machines.control(name).policy_store.tree.store
+            for epoch in (1, 2):
+                store.adopt(f"members/{epoch}/1", bytes([epoch]) * 32)
+            assert store.folder is not None
+            (store.folder / "root-d-1.key").touch(mode=0o600)
+        await machines.stop(*NAMES)
+        await machines.start(*NAMES)
+        await machines.leader()

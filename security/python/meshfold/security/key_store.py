@@ -68,6 +68,10 @@ class KeyStore(Guarded):
         :raises ConfigError: if a file is readable by other users, or is not a key
         """
         store = cls(folder)
+        for path in folder.glob("*.key"):
+            if path.stat().st_size == 0:
+                # A crash or a full disk interrupted its creation, so this voter never confirmed the key.
+                path.unlink()
         for path in sorted(folder.glob("root-*.key")):
             _, key_class, epoch = path.stem.split("-")
             store._roots[key_class, int(epoch)] = load_secret(path)

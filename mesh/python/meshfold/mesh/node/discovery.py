@@ -66,6 +66,8 @@ class Discovery:
         self._heartbeats = heartbeats
         self._receiver = receiver
         self._saved = SavedContacts(runtime)
+        # A former voter no longer receives all heartbeats, and has to be introduced.
+        runtime.known_voters.on_change(self.seek)
         self._waiting: list[asyncio.Future[None]] = []
         self._wake = asyncio.Event()
         self._job: asyncio.Task[None] | None = None

@@ -141,7 +141,7 @@ class VoterClient:
         loop = asyncio.get_running_loop()
         deadline, order = loop.time() + ASK_S_MAX, self._order()
         pending: dict[asyncio.Task[dict[str, Any]], Identity] = {}
-        answered: set[bytes] = set()
+        answered, why = set[bytes](), ""
         refusal: MeshfoldError | None = None
         queue, round_pause_s, timeout_s_max = list(order), PAUSE_S, max(timeout_s, ASK_S_MAX)
         try:
@@ -155,7 +155,7 @@ class VoterClient:
                     pending[query] = voter
                 elif over and not pending:
                     raise NoQuorum(
-                        f"no majority of the voters {', '.join(one.name for one in order)} answers `{command}`",
+                        f"no majority of the voters {', '.join(one.name for one in order)} answers `{command}`{why}",
                         fix="start the voters that are away",
                         group=GROUP,
                     )
@@ -164,7 +164,8 @@ class VoterClient:
                     answered.add(voter.tag)
                     try:
                         answer = query.result()
-                    except TRANSIENT:
+                    except TRANSIENT as error:
+                        why = f" ({voter.name}: {error.what})" if isinstance(error, NoQuorum) else why
                         continue
                     except MeshfoldError as error:
                         refusal = error

@@ -1,6 +1,7 @@
 """Answers the queries about grants and keys of members: hand out keys, list, show, issue and revoke grants.
 
-Each grant is an entry `grant/HASH` of the control log before it is announced.
+Each grant is an entry `grant/HASH` of the control log before it is announced. The handlers run after this voter has proved that
+it leads, so what it has applied is current.
 """
 
 from __future__ import annotations
@@ -167,7 +168,7 @@ class GrantHandlers:
 
     async def _valid_grants(self, sender: Identity) -> list[Grant]:
         """The sender's grants, with those in the log that it does not know yet."""
-        for saved in (await self._log.snapshot(GRANTS)).values():
+        for saved in self._log.state.snapshot(GRANTS).values():
             # Avoids parsing most of the grants of others.
             if sender.node_pub in saved.value and (grant := Grant.parse(saved.value)).tag == sender.tag:
                 with contextlib.suppress(FrameRejected):
@@ -191,8 +192,8 @@ class GrantHandlers:
 
     async def _note(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
-        if await self._log.get(key) is None:
-            noted = await self._log.snapshot(GRANTS)
+        if key not in self._log.state.values:
+            noted = self._log.state.snapshot(GRANTS)
             if len(noted) >= GRANTS_MAX and not await self._delete_expired(noted):
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
             await self._log.put(key, grant.raw)

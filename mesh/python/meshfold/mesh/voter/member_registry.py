@@ -62,14 +62,14 @@ class MemberRegistry:
         return identity.name == name and not ended and identity.node_pub not in self._revoked()
 
     async def note(self, identity: Identity) -> None:
-        """Write the identity of a member, if it is new and its key is not revoked.
+        """Write the identity of a member, if it is new and its key is not revoked. Call it after `PolicyStore.lead`.
 
         :raises ConfigError: if another member has its name
         :raises NotLeader, NoQuorum: if it could not be logged
         """
         key = f"{PREFIX}{identity.tag.hex()}"
         async with self._noting:
-            known = await self._log.get(key)
+            known = self._log.state.values.get(key)
             if (known is not None and known.value == identity.raw) or identity.node_pub in self._revoked():
                 return
             self.check_free(identity.name, identity.node_pub)

@@ -35,19 +35,24 @@ def ended_revocations(
 ) -> frozenset[bytes]:
     """The revocations of links and keys that have expired by now.
 
-    A link expires at its own time. A key expires with its identity and every grant that names it.
+    A link expires at its own time. A key expires with its identity and every grant that names it. The key of an issuer
+    stays revoked: it may have a newer delegation than any grant shows.
     """
     revoked, before_ms = record.revoked, now_ms - ENDED_MS
     last: dict[bytes, int] = {}
+    issuers: set[bytes] = set()
     for saved in grants.values():
-        for link in Grant.parse(saved.value).links:
+        links = Grant.parse(saved.value).links
+        issuers.update(link.issuer_pub for link in links[1:2])
+        for link in links:
             for item in {link.hash, link.subject_pub, link.issuer_pub} & revoked:
                 last[item] = max(last.get(item, 0), link.not_after_ms)
     for saved in members.values():
         identity = Identity.parse(saved.value)
         if identity.node_pub in revoked:
+            issuers.discard(identity.node_pub)
             last[identity.node_pub] = max(last.get(identity.node_pub, 0), identity.not_after_ms)
-    return frozenset(item for item, at_ms in last.items() if at_ms < before_ms)
+    return frozenset(item for item, at_ms in last.items() if at_ms < before_ms) - issuers
 
 
 def paths_of(grant: Grant) -> list[Path]:

@@ -112,8 +112,10 @@ class PolicyStore:
         """
         if self._signing is None:
             return
+        # The read proves the leadership. It is outside the lock, so that concurrent callers share a round of heartbeats.
+        await self._log.get(POLICY_KEY)
         async with self._leading:
-            self._take(await self._log.get(POLICY_KEY))
+            self._take(self._log.state.values.get(POLICY_KEY))
             await self._follow_voters()
             term = self._log.status().term
             if term == self._verified_term and self.is_current:

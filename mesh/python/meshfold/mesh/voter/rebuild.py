@@ -46,7 +46,7 @@ from meshfold.security.voter_list import Voter, VoterList
 
 __all__ = ("MAY_BE_LOST", "Rebuilt", "rebuild")
 
-#: How far the counters skip ahead. Indexes and list numbers also follow the clock, so a second rebuild from one backup is newer.
+#: How far the counters skip ahead. Indexes and list numbers also follow the clock, so they never repeat.
 INDEXES_SKIPPED: Final = 1 << 32
 POLICIES_SKIPPED: Final = 1 << 16
 EPOCHS_SKIPPED: Final = 256

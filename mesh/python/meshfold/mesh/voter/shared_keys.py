@@ -18,6 +18,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Versioned
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Epochs, KeyStore
+from meshfold.security.key_store import MEMBERS_KEPT
 
 __all__ = ("PREFIX", "SharedKeys", "digest_of")
 
@@ -64,9 +65,19 @@ class SharedKeys:
         return {name: digest_of(name, key) for name, key in self._store.stock().items()}
 
     def missing(self, wanted: Mapping[str, bytes]) -> dict[str, bytes]:
-        """The wanted digests that no key in the store has."""
-        held = self.held()
-        return {name: value for name, value in wanted.items() if held.get(name) != value}
+        """The wanted digests that no key in the store has.
+
+        A members' key that newer ones have pushed out of the store is not missing. The log still lists it if the leader failed
+        while it replaced that key.
+        """
+        held, epochs = self.held(), [one[0] for one in self._store.members()]
+        oldest = epochs[0] if len(epochs) >= MEMBERS_KEPT else 0
+        return {
+            name: value
+            for name, value in wanted.items()
+            if held.get(name) != value
+            and not (name.startswith("members/") and int(name.split("/")[1]) < oldest)
+        }
 
     def give(self, names: Iterable[str]) -> dict[str, str]:
         """The keys with these names in hex, as far as they are in the store."""
