@@ -134,7 +134,7 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
     def kill(*names: str) -> None:
         for name in names:
             running[name].kill()
-            running[name].communicate()
+            running[name].wait()
 
     def responding(found: dict[str, Any]) -> dict[str, bool]:
         return {row["name"]: row["responds"] for row in found["voters"]}
