@@ -327,7 +327,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "now": [
         ("usual", {}, f"+ 60; trigger < 0; time > {60 * 10**9}; text > '1970-01-01T00:01:00+00:00'; {parts(0, 1, 0)}"),
         ("empty", {"format": ""}, f"trigger < None; time > 0; text > ''; {parts(0, 0, 0)}"),
-        ("wrong", {"format": "%"}, "refused now:"),
+        ("wrong", {"format": "%"}, "refused it: "),
         ("extreme", {"zone": "Asia/Kolkata", "format": "%H:%M"}, f"trigger < 0; time > 0; text > '05:30'; {parts(5, 30, 19_800)}"),
     ],
     "machine": [

@@ -6,12 +6,19 @@ import contextlib
 import errno
 import os
 import socket
+import ssl
 import threading
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from meshfold.core import EffectDenied, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
 from meshfold.core.actors.catalog.disk import Draft, open_to_read
@@ -256,6 +263,19 @@ def test_each_client_gets_its_own_answer_once() -> None:
         assert "already answered" in hook.failure()
 
 
+def test_many_clients_at_once_get_their_own_answers() -> None:
+    with hooked() as hook, ThreadPoolExecutor(16) as clients:
+
+        def ask(number: int) -> tuple[int, bytes]:
+            with hook.ask(f"GET /?n={number}") as client:
+                return response(client)
+
+        hook.net.add("echo", template("compute", expression="query.n"))
+        hook.net.connect("listen.request", "echo.in")
+        hook.net.connect("echo.out", "reply.body")
+        assert list(clients.map(ask, range(200))) == [(201, b"%d" % number) for number in range(200)]
+
+
 def test_a_listener_refuses_what_it_does_not_take() -> None:
     chunked = "transfer-encoding: chunked\r\n"
     with hooked(path="/in", methods=["POST"], bytes_max=4) as hook:
@@ -301,7 +321,7 @@ def test_a_client_that_never_finishes_is_cut_off() -> None:
 
 
 @contextlib.contextmanager
-def serving(answers: list[bytes]) -> Generator[str]:
+def serving(answers: list[bytes], tls: ssl.SSLContext | None = None) -> Generator[str]:
     """Answer one connection with each of the answers. One that ends with `...` goes on slowly forever."""
     over = threading.Event()
 
@@ -313,11 +333,12 @@ def serving(answers: list[bytes]) -> Generator[str]:
                 while answer.endswith(b"...") and not over.wait(0.01):
                     client.sendall(b".")
 
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    plain = socket.create_server(("127.0.0.1", 0))
+    with tls.wrap_socket(plain, server_side=True) if tls else plain as server:
         server.settimeout(PATIENCE)
         thread = threading.Thread(target=serve)
         thread.start()
-        yield f"http://127.0.0.1:{server.getsockname()[1]}"
+        yield f"{'https' if tls else 'http'}://127.0.0.1:{server.getsockname()[1]}"
         over.set()
         thread.join()
 
@@ -343,5 +364,42 @@ def test_http_request_tells_a_response_from_none(
 ) -> None:
     with serving(answers) as url, Rig("http_request", {"url": url, **parameters}, effects=LOOPBACK) as rig:
         rig.send("body", None)
-        (outcome,) = [*rig.taken(), *rig.failures()]
-    assert wanted in str(outcome)
+        (outcome,) = [*map(str, rig.taken()), *rig.failures()]
+    assert wanted in outcome
+
+
+def test_https_needs_a_certificate_that_this_machine_trusts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key, name, pem = (
+        Ed25519PrivateKey.generate(),
+        x509.Name.from_rfc4514_string("CN=test"),
+        tmp_path / "server.pem",
+    )
+    made = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, datetime(2000, 1, 1, tzinfo=UTC), datetime(2999, 1, 1, tzinfo=UTC)
+    )
+    made = made.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
+    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    pem.write_bytes(made.sign(key, None).public_bytes(Encoding.PEM) + secret)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pem)
+    for wanted in ("CERTIFICATE_VERIFY_FAILED", "'body': 'hi'"):
+        with (
+            serving([OK + b"content-length: 2\r\n\r\nhi"], tls) as url,
+            Rig("http_request", {"url": url}, effects=LOOPBACK) as rig,
+        ):
+            rig.send("body", None)
+            assert wanted in str(rig.taken())
+        monkeypatch.setenv("SSL_CERT_FILE", str(pem))
+
+
+def test_a_wrong_address_is_a_wiring_error() -> None:
+    with hooked() as hook:
+        for wrong in (
+            template("http_request", url="nonsense"),
+            template("http_listen", listen="nonsense"),
+            template("http_listen", listen=f"127.0.0.1:{hook.port}"),
+        ):
+            with pytest.raises(WiringError, match="port"):
+                hook.net.add("wrong", wrong)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from dataclasses import dataclass
 from datetime import datetime
@@ -30,11 +31,11 @@ def read(temp: float) -> Reading:
     return Reading(temp)
 
 
-def chain(graph: Graph, *actors: Any, **first: Any) -> Network:
+def chain(graph: Graph, *actors: Any) -> Network:
     """Return a network in which each `out` is connected to the next `in`. The actors are a0, a1 and so on."""
     net = Network(graph, "chain")
     for at, made in enumerate(actors):
-        net.add(f"a{at}", made, **({} if at else first))
+        net.add(f"a{at}", made)
         if at:
             net.connect(f"a{at - 1}.out", f"a{at}.in")
     return net
@@ -45,6 +46,18 @@ def test_a_generic_port_has_the_type_of_its_connection() -> None:
         net.start()
         net.publish("a0.temp", 2.0)
         assert graph.replay(net.route("a2.yes")).events[-1].value == Reading(2.0)
+
+
+def test_ints_become_floats_where_they_share_an_input_with_floats() -> None:
+    with (
+        Graph() as graph,
+        chain(graph, template("constant", value=-1), template("absolute"), template("pass")) as net,
+    ):
+        net.add("root", template("sqrt"))
+        net.connect("root.out", "a2.in")
+        results = graph.stream(net.route("a2.out"))
+        net.start()
+        assert repr(next(results.blocking(PATIENCE)).value) == "1.0"
 
 
 def test_a_value_that_the_engine_cannot_read_is_passed_on() -> None:
@@ -67,6 +80,8 @@ def test_r14_native_templates_call_no_python() -> None:
     with Graph() as graph, chain(graph, template("parse_json"), *steps) as net:
         net.start()
         source = net.route("a0.in")
+        # Finalizers of earlier tests would count as calls.
+        gc.collect()
         sys.setprofile(
             lambda frame, event, _: calls.append(frame.f_code.co_name) if event == "call" else None
         )

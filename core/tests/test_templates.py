@@ -125,7 +125,7 @@ def test_parameters_become_plain_data() -> None:
     assert template("read_file", path=Path("/data")).config == {"path": "/data"}
 
 
-ODD: list[Any] = [
+SCALARS: list[Any] = [
     None,
     True,
     0,
@@ -144,7 +144,14 @@ ODD: list[Any] = [
     "\ud800",
     "\0",
 ]
-ODD += [*([odd] for odd in ODD), *({odd if isinstance(odd, str) else "a": odd} for odd in ODD), [], {}, [{}]]
+ODD: list[Any] = [
+    *SCALARS,
+    *([odd] for odd in SCALARS),
+    *({odd if isinstance(odd, str) else "a": odd} for odd in SCALARS),
+    [],
+    {},
+    [{}],
+]
 
 
 @pytest.mark.parametrize("tries", [3, pytest.param(len(ODD), marks=pytest.mark.slow)])

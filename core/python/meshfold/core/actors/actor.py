@@ -20,7 +20,7 @@ from typing import (
     overload,
 )
 
-from meshfold.core.actors.ports import PORTS_MAX, In, Out, Wait, check_wait, ports_of
+from meshfold.core.actors.ports import PORTS_MAX, In, Out, Var, Wait, check_wait, ports_of
 from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
@@ -146,8 +146,10 @@ class Actor:
         """Return the ports by name: those of the class. Override it if they depend on `config`, which is set by now."""
         return {**ports_of(type(self), In), **ports_of(type(self), Out)}
 
-    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any]]:
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:
         """Return the schemas of generic outputs that follow from those of the inputs.
+
+        A `Var` only proposes its default, for the case that the connections allow it.
 
         :param known: the schemas of all inputs, and of the outputs that have one already
         """

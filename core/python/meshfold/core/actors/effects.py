@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from meshfold.core.errors import EffectDenied, WiringError
 
-__all__ = ("Effects", "UncheckedEffects", "split_address")
+__all__ = ("Effects", "UncheckedEffects", "split_address", "split_url")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
@@ -70,18 +70,7 @@ class Effects:
         :raises EffectDenied: if they are not in `http`
         :raises WiringError: if it is not a URL of HTTP or HTTPS, or has a user name
         """
-        try:
-            parts = urlsplit(url)
-            host, port = None if "@" in parts.netloc else parts.hostname, _PORTS[parts.scheme]
-            port = parts.port or port
-        except (ValueError, KeyError):
-            host, port = None, 0
-        if not host:
-            raise WiringError(
-                "the URL is not valid",
-                fix="write http://host:port/path, and put logins in headers",
-                item="url",
-            )
+        host, port = split_url(url)
         self._check("http", self.http, host, port)
         return host, port
 
@@ -116,6 +105,23 @@ class UncheckedEffects(Effects):
 
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
         pass
+
+
+def split_url(url: str) -> tuple[str, int]:
+    """Return the host and the port of a URL. Raises the `WiringError` of `Effects.check_url`."""
+    try:
+        parts = urlsplit(url)
+        host, port = None if "@" in parts.netloc else parts.hostname, _PORTS[parts.scheme]
+        port = parts.port or port
+    except (ValueError, KeyError):
+        host, port = None, 0
+    if not host:
+        raise WiringError(
+            "the URL is not valid",
+            fix="write http://host:port/path, and put logins in headers",
+            item="url",
+        )
+    return host, port
 
 
 def split_address(address: str) -> tuple[str, int | None]:

@@ -19,8 +19,9 @@ from meshfold.core.actors.catalog.bodies import body_of, headers_to_send, read_b
 from meshfold.core.actors.catalog.entry import Entry, Seconds, Size
 from meshfold.core.actors.catalog.http_server import Exchanges, Listening, Method, Response, Server, cut
 from meshfold.core.actors.catalog.port_types import port_type
-from meshfold.core.actors.effects import Effects
+from meshfold.core.actors.effects import Effects, split_url
 from meshfold.core.actors.ports import In, Out
+from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
     from meshfold.core.actors.tick import Tick
@@ -65,6 +66,7 @@ class HttpRequest(Actor):
         retries: Retries = 0
 
         def __post_init__(self) -> None:
+            split_url(self.url)
             self.headers = headers_to_send(self.headers or {})
 
     @dataclass
@@ -154,16 +156,21 @@ class HttpListen(Actor):
 
     def start(self, tick: Tick[None]) -> None:
         """Begin to listen."""
-        address, sender = (
-            (self.effects or Effects()).check_listen(self.config.listen),
-            tick.sender(self.request),
-        )
-        self._server = Server(
-            address,
-            self.config,
-            _exchanges(self),
-            lambda request: sender.try_send(request, key=request["id"]),
-        )
+        address = (self.effects or Effects()).check_listen(self.config.listen)
+        sender = tick.sender(self.request)
+        try:
+            self._server = Server(
+                address,
+                self.config,
+                _exchanges(self),
+                lambda request: sender.try_send(request, key=request["id"]),
+            )
+        except (OSError, ValueError) as error:
+            raise WiringError(
+                f"{self.added_as} cannot listen on {self.config.listen}: {error}",
+                fix="use a free port and an address of this machine",
+                item=self.added_as,
+            ) from None
         tick.emit(self.address, f"{self.config.listen.rpartition(':')[0]}:{self._server.server_address[1]}")
 
     def stop(self) -> None:

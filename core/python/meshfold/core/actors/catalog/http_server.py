@@ -20,6 +20,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 from meshfold.core.actors.catalog.bodies import read_body, read_headers
 from meshfold.core.actors.catalog.entry import Seconds, Size
+from meshfold.core.actors.effects import split_address
 from meshfold.core.errors import EncodeError, MeshfoldError
 
 __all__ = ("Exchanges", "Listening", "Method", "Response", "Server", "cut")
@@ -44,6 +45,9 @@ class Listening(msgspec.Struct):
     methods: list[Method] | None = None
     bytes_max: Size = 1 << 20
     timeout: Seconds = 30.0
+
+    def __post_init__(self) -> None:
+        split_address(self.listen)
 
 
 @dataclass(frozen=True, slots=True)

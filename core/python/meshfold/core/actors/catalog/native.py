@@ -14,7 +14,7 @@ from meshfold.core.actors.actor import Actor, Native, NativeActor
 from meshfold.core.actors.catalog.entry import Entry, port_words
 from meshfold.core.actors.catalog.port_types import check_schema, number_schema, port_type, values_taken
 from meshfold.core.actors.catalog.program import Program, require
-from meshfold.core.actors.ports import CAPACITY_EVENTS, In, Out, schema_of
+from meshfold.core.actors.ports import CAPACITY_EVENTS, In, Out, Var, schema_of
 from meshfold.core.errors import SchemaMismatch, WiringError
 from meshfold.core.operators.expressions import form_of
 from meshfold.core.operators.stage import Port, Stage
@@ -65,13 +65,10 @@ class _Template(NativeActor):
     _outputs: Mapping[str, str]
 
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
-        name = type(self).__name__
         try:
             self._compile()
-        except WiringError as error:
-            raise WiringError(f"{name}: {error.what}", fix=error.fix, **error.fields) from None
         except (ValueError, TypeError, RecursionError) as error:
-            raise WiringError(f"{name}: {error}", fix="use values of JSON", item=name) from None
+            raise WiringError(str(error), fix="use values of JSON", item="parameters") from None
         self.wait, self.cuts_cycles = self._program.wait, self._program.window is not None
         capacity = self._program.window or CAPACITY_EVENTS
         return {
@@ -95,7 +92,7 @@ class _Template(NativeActor):
         why = check_stage("template", json.dumps(settings, allow_nan=False))
         require(why is None, f"{why}", "see the reference of the templates")
 
-    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any]]:
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Var]:
         words = {**self._inputs, **self._outputs}
         for port in filter(known.__contains__, words):
             check_schema(f"{self.added_as}.{port}", words[port], known[port])
@@ -112,7 +109,7 @@ class _Template(NativeActor):
                     expected="float",
                     found="int",
                 )
-        return {port: result for port in numbers if port not in known}
+        return {port: Var(port, default=result) for port in numbers}
 
     def native(self) -> Native:
         routes, program = self.wiring.routes, self._program

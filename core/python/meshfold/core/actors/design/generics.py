@@ -113,8 +113,11 @@ class Generics:
         def settled(port: str) -> Schema[Any] | None:
             return self.known(port) or chosen.get(self._group(port))
 
-        def settle(port: str, inferred: Schema[Any] | None) -> Schema[Any]:
+        def settle(port: str, inferred: Schema[Any] | Var | None) -> Schema[Any]:
             schema, group = settled(port), self._group(port)
+            if isinstance(inferred, Var):
+                preferred = schema_of(inferred)
+                inferred = preferred if schema is None and group.takes(preferred) else None
             if inferred is not None:
                 _require(port, _Group([], group.variables, schema), inferred)
             found[port] = schema or chosen.setdefault(group, inferred or group.default() or schema_of(Any))

@@ -93,7 +93,10 @@ def make_member(
     """
     actor = _instance(source, name)
     actor.config, actor.effects = _config(actor, name, spec.config), effects
-    ports = dict(actor.ports())
+    try:
+        ports = dict(actor.ports())
+    except WiringError as error:
+        raise WiringError(f"{name}: {error.what}", fix=error.fix, **error.fields | {"item": name}) from None
     check_wait(actor.wait, name)
     policies = chain(spec.on_failure or Skip())
     inputs = {own: port for own, port in ports.items() if isinstance(port, In)}
