@@ -74,7 +74,7 @@ def test_types_that_can_never_fit_are_refused_before_the_first_event() -> None:
         Rig("absolute", {}, types={"in": float, "out": int})
 
 
-def test_r14_native_templates_call_no_python() -> None:
+def test_r42_native_templates_call_no_python() -> None:
     calls: list[str] = []
     steps = template("sum"), template("sqrt"), template("delay", seconds=0), template("round")
     with Graph() as graph, chain(graph, template("parse_json"), *steps) as net:
@@ -214,7 +214,7 @@ def test_a_machine_counts_the_events_that_it_ignores() -> None:
         assert rig.graph.operators()[0].stages[0].gauges["ignored"] == 2
 
 
-def test_r9_dead_letters_of_a_template_can_be_repeated_after_a_repair() -> None:
+def test_r42_dead_letters_of_a_template_can_be_repeated_after_a_repair() -> None:
     with Rig("parse_json", {"path": "tmep"}, on_failure=DeadLetter(2)) as rig:
         sent = [rig.graph.publish(rig.net.route("in"), f'{{"temp": {n}}}') for n in range(3)]
         assert [(port, letter.inputs) for port, letter in rig.taken()] == [
