@@ -8,13 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from meshfold.consensus import Command, RaftLog
+from meshfold.consensus import Command, Granted, RaftLog
 from meshfold.core import Action, Schema, route
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import ConfigError, FrameRejected, NoQuorum
-from meshfold.mesh.enrolment import local_identity
+from meshfold.core.errors import ConfigError, Fenced, FrameRejected, NoQuorum
+from meshfold.mesh.enrolment import AuthorityFolder, RootLock, local_identity
 from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.rebuild import rebuild
+from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.security import AT_ONCE, Authority, Capability
 from meshfold.security.voter_list import VoterList
 from separate_folders import LOCK, Machines, founded
@@ -58,6 +60,7 @@ async def test_one_voter_grows_to_three_and_shrinks_to_another_one(tmp_path: Pat
         assert found is not None and found.version == index
 
 
+@pytest.mark.slow
 async def test_a_change_is_refused_if_the_new_majority_would_not_respond(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines, machines.admin() as admin:
         await machines.join("hub-4")
@@ -227,3 +230,22 @@ async def test_voters_that_crashed_while_they_stored_new_keys_lead_again(tmp_pat
         await machines.stop(*NAMES)
         await machines.start(*NAMES)
         await machines.leader()
+
+
+@pytest.mark.slow
+async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_voter_ends(
+    mesh: LocalMesh,
+) -> None:
+    root = AuthorityFolder.open(mesh.state_dir / "authority").root(RootLock.file(mesh.state_dir / "root.key"))
+    async with mesh.node("hub"), mesh.node("edge"), mesh.node("operator") as operator:
+        session = operator.session
+        granted = await session.electorate.campaign("line-7", "0" * 16, 60.0)
+        assert isinstance(granted, Granted)
+        admin = VoterAdmin(session.runtime, session.requester, session.voter_client, root)
+        await admin.add("edge")
+        await admin.remove("hub")
+        with pytest.raises(Fenced):
+            await session.electorate.keep_alive(granted.token, WAIT_S)
+    async with mesh.node("edge"), mesh.node("panel") as panel:
+        assert await panel.control_log.put("app/panel/x", b"") > granted.token.number
+        assert not panel.session.runtime.known_voters.former_issuers()

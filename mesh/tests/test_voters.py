@@ -271,3 +271,19 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
         pass
     with LocalMesh(tmp_path / "one", voters=NAMES) as mesh, pytest.raises(ConfigError, match="founded with"):
         mesh.node("hub").__enter__()
+
+
+async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
+    voters: Voters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.consensus.pace.Pace.election_ticks", property(lambda pace: 100_000))
+    leader = await voters.leader()
+    first, second = (voters.control(name).log for name in NAMES if name != leader)
+    await until(lambda: first.status().leader == second.status().leader == leader)
+    wire = voters.control(leader)._raft
+    assert wire is not None
+    await wire.close()
+    await until(lambda: leader not in (first.status().leader, second.status().leader))
+    # If the vote was split, the timeout decides.
+    monkeypatch.setattr("meshfold.consensus.pace.Pace.election_ticks", property(lambda pace: 20))
+    await until(lambda: first.status().leader is not None)

@@ -8,7 +8,6 @@ recognise its old identity by the log.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Final
 
 from meshfold.mesh.enrolment.local_enrolment import operator_of
@@ -102,10 +101,5 @@ class FormerIssuers:
         due = [one for one in due if not known.has_issuer(one.identity_pub)]
         for issuer in due:
             await self.copy_grants(issuer)
-        keys = {key for one in due for key in (one.identity_pub, one.grant_pub)}
-        await store.change(
-            lambda old: replace(old, policy_epoch=old.policy_epoch + 1, revoked=old.revoked | keys)
-        )
-        await store.publish()
         # Until now the issuer could grant itself any key.
-        await store.rotate_all()
+        await store.rotate_all(frozenset(key for one in due for key in (one.identity_pub, one.grant_pub)))

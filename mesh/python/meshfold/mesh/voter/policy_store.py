@@ -290,15 +290,17 @@ class PolicyStore:
         await self._announce([path], members=False)
         return record
 
-    async def rotate_all(self) -> None:
-        """Replace every key, because a node that knows them all is no longer a voter."""
+    async def rotate_all(self, revoked: frozenset[bytes] = frozenset()) -> None:
+        """Replace every key, because a node that knows them all is no longer a voter. Also revoke these public keys."""
         await self.lead()
         at_ms = self._stamped_ms() + LEAD_MS
         await asyncio.to_thread(self.tree.store.draw_members, self.tree.store.members()[-1][0] + 1, at_ms)
 
         def raised(record: PolicyRecord) -> PolicyRecord:
             paths = [(), *shreddable_below(record.epochs, [()])]
-            return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
+            epoch = record.policy_epoch + bool(revoked)
+            epochs = self._raised(record.epochs, paths, epoch, at_ms)
+            return replace(record, policy_epoch=epoch, revoked=record.revoked | revoked, epochs=epochs)
 
         await self.change(raised)
         await self._announce([()], members=True)
