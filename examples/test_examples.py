@@ -27,6 +27,7 @@ NEEDS_MESH = {
     "14_leader_election",
     "19_write_on_another_node",
     "20_takeover",
+    "29_dashboard",
 }
 NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))

@@ -1,6 +1,7 @@
 """Run a mesh of real processes under load, cause faults, and check that nothing is lost unnoticed.
 
     tools/chaos.py --minutes 5           kill, pause and disconnect voters, nodes and the server; fill and lose voters' disks
+    tools/chaos.py --workload durable    the same for durable routes; also wipe the store, rotate keys and revoke the producer
     tools/chaos.py growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
     tools/chaos.py failover --rounds 20  kill the leader, and measure until the mesh works again
 
@@ -28,11 +29,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
+from chaos_durable import Durable
 from chaos_mesh import WAIT_S, ChaosMesh, until
 from chaos_workloads import WORKLOADS
 from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 
+ALL_WORKLOADS: Final = WORKLOADS | {"durable": Durable}
 #: How long a fault lasts, in seconds.
 FAULT_S: Final = (0.2, 4.0)
 #: Seconds without faults before the checks.
@@ -50,8 +53,11 @@ class Faults:
         self._chance = chance
         self._killable = killable
         self.counts = Counter[str]()
+        #: further kinds, of the workloads
+        self.more: list[Callable[[], Awaitable[object]]] = []
 
-    async def _lasts(self, fault: str, *names: str) -> None:
+    async def lasts(self, fault: str, *names: str) -> None:
+        """Count a fault, and return when it is to be repaired."""
         self.counts[fault] += 1
         sys.stderr.write(f"{time.strftime('%X')} {fault} {' '.join(names)}\n")
         await asyncio.sleep(self._chance.uniform(*FAULT_S))
@@ -60,7 +66,7 @@ class Faults:
         """Kill nodes, and start them again."""
         for name in names:
             self._mesh.kill(name)
-        await self._lasts("kill", *names)
+        await self.lasts("kill", *names)
         await asyncio.gather(*map(self._mesh.start, names))
 
     async def pause(self, name: str) -> None:
@@ -68,20 +74,20 @@ class Faults:
         pid = self._mesh.server.pid if name == "server" else self._mesh.processes[name].pid
         os.kill(pid, signal.SIGSTOP)
         try:
-            await self._lasts("pause", name)
+            await self.lasts("pause", name)
         finally:
             os.kill(pid, signal.SIGCONT)
 
     async def disconnect(self, name: str) -> None:
         """Cut the connection of a node."""
         self._mesh.links[name].cut()
-        await self._lasts("disconnect", name)
+        await self.lasts("disconnect", name)
         self._mesh.links[name].up = True
 
     async def kill_server(self) -> None:
         """Kill the server, and start it again."""
         os.kill(self._mesh.server.pid, signal.SIGKILL)
-        await self._lasts("kill server")
+        await self.lasts("kill server")
         self._mesh.restart_server()
 
     async def fill_disk(self, name: str) -> None:
@@ -89,7 +95,7 @@ class Faults:
         pid = self._mesh.processes[name].pid
         before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
-        await self._lasts("full disk", name)
+        await self.lasts("full disk", name)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, before)
 
     async def lose_disk(self, name: str) -> None:
@@ -98,7 +104,7 @@ class Faults:
         mesh.kill(name)
         mesh.voters.remove(name)
         shutil.rmtree(mesh.folder / name)
-        await self._lasts("lost disk", name)
+        await self.lasts("lost disk", name)
         new = await mesh.add_spare()
         async with mesh.admin(mesh.voters[0]) as admin:
             await _repeat_if_refused(lambda: admin.replace(name, new))
@@ -121,6 +127,7 @@ class Faults:
             self.kill_server,
             lambda: self.fill_disk(pick(mesh.voters)),
             lambda: self.lose_disk(pick(mesh.voters)),
+            *self.more,
         ]
         self._chance.shuffle(kinds)
         return kinds
@@ -211,10 +218,13 @@ async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
             await _toggle(mesh, await mesh.add_spare())
         if scenario == "failover":
             return document | await failover(mesh, driver, options.rounds)
-        workloads = {name: WORKLOADS[name](mesh, driver) for name in options.workload or WORKLOADS}
+        workloads = {name: ALL_WORKLOADS[name](mesh, driver) for name in options.workload or WORKLOADS}
         for workload in workloads.values():
             await workload.start()
         faults = Faults(mesh, chance, [name for one in workloads.values() for name in one.killable])
+        faults.more = [
+            kind for one in workloads.values() if isinstance(one, Durable) for kind in one.faults(faults)
+        ]
         if scenario == "growth":
             await growth(mesh, faults, chance, options.rounds)
         else:
@@ -238,7 +248,9 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=5.0, help="how long to cause faults, at least")
     parser.add_argument("--rounds", type=int, default=10, help="rounds of growth or failover")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    parser.add_argument("--workload", action="append", choices=list(WORKLOADS), help="default: all")
+    parser.add_argument(
+        "--workload", action="append", choices=list(ALL_WORKLOADS), help=f"default: {', '.join(WORKLOADS)}"
+    )
     options = parser.parse_args()
     if options.minutes <= 0 or options.rounds < 1:
         parser.error("--minutes and --rounds must be greater than 0")

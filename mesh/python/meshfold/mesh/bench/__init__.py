@@ -1,5 +1,6 @@
 """Benchmarks: every figure is a ratio to a plain-Python reference measured just before and after it in the same run."""
 
+from meshfold.mesh.bench.durable import DURABLE_FIGURES, durable_cases
 from meshfold.mesh.bench.growth import GROWTH_FIGURES
 from meshfold.mesh.bench.latency import run_latency
 from meshfold.mesh.bench.local import LOCAL_CASES
@@ -10,6 +11,7 @@ from meshfold.mesh.bench.seal import SEAL_CASES
 from meshfold.mesh.bench.wire import WIRE_CASES
 
 __all__ = (
+    "DURABLE_FIGURES",
     "GROWTH_FIGURES",
     "LOCAL_CASES",
     "OPERATOR_CASES",
@@ -18,6 +20,7 @@ __all__ = (
     "Case",
     "Figure",
     "Result",
+    "durable_cases",
     "reference",
     "run_cases",
     "run_figures",

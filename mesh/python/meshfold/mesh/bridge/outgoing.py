@@ -77,6 +77,8 @@ class OutgoingBridge(Bridge):
         self._whole_subject = runtime.subjects.route("d", route.addr)
         self._meta_subject = runtime.subjects.route("m", route.addr)
         self._express = express
+        #: whether nothing is sent before a live reader has asked for the retained values, because the route is also stored
+        self.on_demand = False
         self._write_server = write_server
         self._sent = sent
         self._sent_seq = 0
@@ -169,6 +171,8 @@ class OutgoingBridge(Bridge):
             self._timer = self._loop.call_at(now_s, self._on_timer)
 
     def _window_s(self) -> float:
+        if self.on_demand:
+            return UNREAD_WINDOW_S / 5
         if self._express:
             return 0.0
         users, address = self._runtime.directory.users, self.route.address
@@ -203,6 +207,11 @@ class OutgoingBridge(Bridge):
         return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
 
     def _send(self, batch: Any, stamp: int) -> None:
+        if self.on_demand:
+            self._progress_ns = self._clock.mono_ns()
+            if batch.sampled:
+                self._tracing.bridged(batch, None)
+            return
         try:
             frames, metadata = self._sealed(batch, stamp)
             for frame in frames:

@@ -96,6 +96,7 @@ class RetainedServer:
         bridge = self._bridges.outgoing.get(address.text)
         if bridge is None or bridge.state == "closed":
             return {"denied": f"{runtime.name} does not share {address.short}"}, 0
+        bridge.on_demand = False
         if query.action is Action.META_READ:
             bridge.metadata_requested()
         page = self._page(sender, query, bridge, left)

@@ -302,7 +302,7 @@ def schema() -> None:
 
 @app.command()
 def bench(
-    what: Annotated[str, typer.Argument(help="local, seal, mesh or all")] = "all",
+    what: Annotated[str, typer.Argument(help="local, seal, mesh, durable or all")] = "all",
     quick: Annotated[bool, typer.Option(help="one short run of each")] = False,
     peers: Annotated[bool, typer.Option(help="other libraries beside it, those that are installed")] = False,
     as_json: AsJson = False,
@@ -313,11 +313,13 @@ def bench(
     """
     from meshfold.core.errors import ConfigError
     from meshfold.mesh.bench import (
+        DURABLE_FIGURES,
         GROWTH_FIGURES,
         LOCAL_CASES,
         OPERATOR_CASES,
         SEAL_CASES,
         WIRE_CASES,
+        durable_cases,
         run_cases,
         run_figures,
         run_latency,
@@ -329,17 +331,21 @@ def bench(
         "local": (*LOCAL_CASES, *OPERATOR_CASES),
         "seal": SEAL_CASES,
         "mesh": WIRE_CASES,
+        "durable": (),
         "all": everything,
     }.get(what)
     if cases is None:
-        raise ConfigError(f"no benchmark {what!r}", fix="local, seal, mesh or all", item=what)
-    beside, missing = with_peers(cases) if peers and what != "mesh" else (cases, [])
+        raise ConfigError(f"no benchmark {what!r}", fix="local, seal, mesh, durable or all", item=what)
+    beside, missing = with_peers(cases) if peers and what not in ("mesh", "durable") else (cases, [])
     results = run_cases(beside, quick=quick)
     if what in ("local", "all"):
         results += run_figures(GROWTH_FIGURES, quick=quick)
     if what in ("mesh", "all"):
         latencies, absent = run_latency(quick=quick, peers=peers)
         results, missing = results + latencies, missing + absent
+    if what in ("durable", "all"):
+        results += run_cases(durable_cases(peers=peers), quick=quick, runs=3)
+        results += run_figures(DURABLE_FIGURES, quick=quick)
     document = {"results": [result.document() for result in results], "missing": missing}
     emit(
         document,

@@ -8,6 +8,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -23,6 +24,7 @@ from meshfold.mesh.cli.mesh_checks import (
     member_checks,
     plaintext_check,
     server_check,
+    store_check,
     voters_check,
 )
 from meshfold.mesh.cli.monitor import monitor_check, server_info
@@ -65,8 +67,10 @@ def run_checks(call: Call, monitor: str | None = None) -> list[dict[str, Any]]:
     except MeshfoldError as error:
         checks.append(check("mesh", False, error.what, error.fix))
         return checks
+    if facts is not None and (config := facts.get("jetstream", {}).get("config")):
+        found = replace(found, store={**found.store, "config": config})
     checks += [*member_checks(found), voters_check(found)]
-    checks += [server_check(found), fence_check(found), login_check(found)]
+    checks += [server_check(found), store_check(found), fence_check(found), login_check(found)]
     checks += [clock_check(found), plaintext_check(found)]
     issuer = issuer_check(found.authority_dir, time.time_ns() // 1_000_000)
     if issuer is not None:

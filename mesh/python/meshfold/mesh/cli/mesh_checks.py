@@ -12,6 +12,7 @@ from typing import Any, Final
 from meshfold.core.errors import GrantDenied, MeshfoldError
 from meshfold.mesh.cli.ask_all import unanswered
 from meshfold.mesh.cli.groups import groups_of, problems_of
+from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import CLOCK_MS_MAX
@@ -27,6 +28,7 @@ __all__ = (
     "member_checks",
     "plaintext_check",
     "server_check",
+    "store_check",
     "voters_check",
 )
 
@@ -64,6 +66,8 @@ class MeshState:
     voters: tuple[str, ...] = ()
     #: how far the clock of this machine is ahead of each voter's, ms
     clock_offsets: Mapping[str, int] = field(default_factory=dict[str, int])
+    #: see `inspect_store`
+    store: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
 
 async def inspect_mesh(node: Any) -> MeshState:
@@ -80,6 +84,7 @@ async def inspect_mesh(node: Any) -> MeshState:
         max_payload_bytes=session.runtime.transport.max_payload_bytes,
         fenced=await _fenced(session),
         answers=answers,
+        store=await inspect_store(node),
         asked_ms=(begun_ms, ended_ms),
         clock_offsets=dict(session.clock_check.offsets),
         routes=tuple(rows[address] for address in sorted(rows)),
@@ -112,6 +117,12 @@ def server_check(found: MeshState) -> dict[str, Any]:
         detail,
         f"set max_payload to {PAYLOAD_BYTES_MIN} or more",
     )
+
+
+def store_check(found: MeshState) -> dict[str, Any]:
+    """Report which failures durable routes survive. A mesh works without JetStream, so this only warns."""
+    detail, fix = judge_store(found.server, found.store)
+    return check("store", True, detail, fix, warn=bool(fix))
 
 
 def fence_check(found: MeshState) -> dict[str, Any]:

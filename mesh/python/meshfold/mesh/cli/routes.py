@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 from meshfold.core import Address, Route, Schema, event_document
-from meshfold.core.errors import ConfigError, EncodeError
+from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 
@@ -18,6 +18,7 @@ __all__ = ("app", "find_route")
 
 #: Schemas of a new route made by `route publish`. JSON has no bytes.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
+ASK_S = 3.0
 LINE_CHARS_MAX = 1024 * 1024
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
 app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
@@ -41,6 +42,36 @@ async def _find(node: Any, text: str) -> dict[str, Any]:
         if row["address"] == address:
             return dict(row)
     raise not_found(f"route {text}", catalog["silent"], "`meshfold route ls` lists them")
+
+
+async def _stored(node: Any, text: str) -> dict[str, Any]:
+    """What the voters know of a durable route; nothing of another route, or if they do not say."""
+    try:
+        return dict(await node.session.voter_client.ask_once("durable_state", {"route": text}, ASK_S))
+    except MeshfoldError:
+        return {}
+
+
+async def _describe(node: Any, text: str) -> dict[str, Any]:
+    """A route as its owner describes it, and its store. A durable route is also found while the owner is offline."""
+    address, state = Address.parse(text), await _stored(node, text)
+    if not state:
+        return await _find(node, text)
+    offline = {
+        "route": address.short,
+        "address": address.text,
+        "schema": state["schema"],
+        "secrecy": state["secrecy"],
+        "node": None,
+    }
+    rows = (row for row in (await _catalog(node))["routes"] if row["address"] == address.text)
+    stored = {"events": state["events"], "size_bytes": state["size_bytes"]}
+    return {
+        **next(rows, offline),
+        "contract": state["contract"],
+        "keep": state["retention"],
+        "stored": stored,
+    }
 
 
 async def find_route(node: Any, text: str) -> Route[Any]:
@@ -70,14 +101,38 @@ def ls(call: Call) -> None:
 @app.command()
 @on_mesh
 def show(call: Call, route: RouteText) -> None:
-    """Show a route's address, schema and owner.
+    """Show a route's address, schema and owner; of a durable route also its retention and what is stored.
 
     Example: meshfold route show edge/host/cpu
     """
     Address.parse(route)
     call.emit(
-        call.run(lambda node: _find(node, route)),
+        call.run(lambda node: _describe(node, route)),
         lambda found: [f"{key}: {json.dumps(value)}" for key, value in found.items()],
+    )
+
+
+@app.command()
+@on_mesh
+def purge(
+    call: Call,
+    route: RouteText,
+    yes: Annotated[bool, typer.Option("--yes", help="confirm that its events are lost")] = False,
+) -> None:
+    """Remove all stored events of a durable route, and free its space. Stop its producers first.
+
+    Example: meshfold route purge edge/line/counts --yes
+    """
+    Address.parse(route)
+    if not yes:
+        raise ConfigError(
+            f"this removes every stored event of {route}", fix="confirm it with --yes", item="--yes"
+        )
+    call.emit(
+        call.run(
+            lambda node: node.session.voter_client.ask_once("durable_purge", {"route": route}, 5 * ASK_S)
+        ),
+        lambda found: [f"removed about {found['events']} events of {found['route']}"],
     )
 
 

@@ -126,6 +126,8 @@ class Follower:
         self._actions = {route.address: self._action(route) for route in routes}
         #: after the last batch that was returned
         self.position = position
+        #: the number of the last entry that was read
+        self.entry_seq = 0
         self._frames: deque[tuple[Delivery, Route[Any], bytes]] = deque()
         self._chunks = Reassembly()
         self._entries_since_chunk = 0
@@ -199,6 +201,7 @@ class Follower:
 
     def _finish(self, entry: Delivery) -> None:
         """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
+        self.entry_seq = entry.seq
         self._entries_since_chunk += 1
         if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
             self._chunks = Reassembly()

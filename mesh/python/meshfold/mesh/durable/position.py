@@ -66,7 +66,7 @@ class Position(msgspec.Struct, array_like=True):
 
     def touch(self, source: bytes) -> Seen:
         """Return the numbers of a source, to add to them."""
-        seen = self.sources[source] = self.sources.pop(source, None) or Seen()
+        seen = self.sources[source] = self.sources.pop(source, Seen())
         if len(self.sources) > SOURCES_MAX:
             del self.sources[next(iter(self.sources))]
         return seen

@@ -10,7 +10,7 @@ from meshfold.core import Address, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.bridge import Bridge, OutgoingBridge
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.durable.committer import Committer
 from meshfold.mesh.durable.history import HistoryRead
@@ -49,7 +49,7 @@ class DurableRoutes:
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy | None,
-        live: Callable[[FlowPolicy], Bridge],
+        live: Callable[[FlowPolicy], OutgoingBridge],
     ) -> Bridge:
         """Share a route, or return its open bridge. See `Node.share`.
 
@@ -67,9 +67,10 @@ class DurableRoutes:
                 "a durable route drops no events", fix="use the overflow block or reject", item=route.text
             )
         policy = FlowPolicy("propagate", None, "none", "queued", overflow)
-        bridge = DurableShare(
-            self._runtime, self.log, self._committer, route, options, policy, live(LIVE_FLOW)
-        )
+        # Readers of an earlier bridge do not ask again.
+        is_first, beside = route.address not in self._bridges.outgoing, live(LIVE_FLOW)
+        beside.on_demand = is_first
+        bridge = DurableShare(self._runtime, self.log, self._committer, route, options, policy, beside)
         self._shares[route.address] = bridge
         return bridge
 

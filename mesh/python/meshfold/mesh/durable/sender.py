@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected, MeshfoldError, StoreDamaged
+from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged
 from meshfold.mesh.durable.entry import fill_entries, unpack
 from meshfold.mesh.durable.entry_reader import RETRY_S
 from meshfold.mesh.durable.local_store import Row
@@ -83,6 +83,8 @@ class Sender:
             except MeshfoldError as error:
                 new_stream = isinstance(error, StoreDamaged) and error.fields.get("path") == "jetstream"
                 self._damaged |= new_stream
+                # Readers may have refused the last entries before a revocation.
+                self._unconfirmed |= isinstance(error, GrantDenied)
                 self.error = None if new_stream else error
                 if not error.retryable:
                     self._verified = None
@@ -93,6 +95,8 @@ class Sender:
 
     async def _verify(self) -> None:
         outbox, outages = self._outbox, self._log.jetstream.outages
+        # A restarted server may have lost entries that the voters have not counted yet.
+        self._unconfirmed |= self._verified is not None and self._answered
         needs_voters = outbox.declared is None or self._damaged
         try:
             async with asyncio.timeout(None if needs_voters else VERIFY_S):

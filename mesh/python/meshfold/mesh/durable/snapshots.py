@@ -98,10 +98,10 @@ class Snapshots:
         assert declared is not None
         async with self._log.follow([self._route]) as follower:
             values = await load_values(runtime, self._log, follower)
-        if follower.position.anchor.seq:
+        if follower.entry_seq:
             self._size_bytes = await self._queue(values.snapshot(), values.token)
             await self._confirmed()
-            if not await self._log.trim(self._route, follower.position.anchor.seq + 1, declared.generation):
+            if not await self._log.trim(self._route, follower.entry_seq + 1, declared.generation):
                 return
             await outbox.evict_up_to(replaced)
         self._epochs = epochs

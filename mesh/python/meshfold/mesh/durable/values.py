@@ -123,9 +123,11 @@ class Values:
         def is_included(one: StoredBatch) -> bool:
             return part.position.has(one.source, one.first_seq, one.first_seq)
 
-        if part.count and batch.token > self.token:
-            # What the snapshot does not include was stored after the token had risen.
-            self._keys = {key: list(filter(is_included, known)) for key, known in self._keys.items()}
+        if part.count and part.index + 1 == part.count and batch.token:
+            # Values with a lower token are either among its rows, or were stored after the token had risen.
+            self._keys = {
+                key: [one for one in known if one.token >= batch.token] for key, known in self._keys.items()
+            }
         for row, payload in zip(part.rows, payloads, strict=True):
             newer = [one for one in self._keys.get(row.key, ()) if not is_included(one)]
             self._keys[row.key] = [_value(batch, row, payload), *newer]

@@ -340,8 +340,8 @@ class AuthorityFolder:
         self.accounts = replace(self.accounts, account_jwt=account_jwt)
         _write_broker(self.path, self.accounts)
 
-    def system_login(self, inbox: str) -> Login | None:
-        """A login of one minute that may update the account at a server; None in a mesh without a system account."""
+    def system_login(self, inbox: str, subject: str = "") -> Login | None:
+        """A login of one minute that may update the account at a server, or send to `subject`; None without a system account."""
         if not self.accounts.system_jwt:
             return None
         key = Ed25519PrivateKey.generate()
@@ -349,7 +349,9 @@ class AuthorityFolder:
             load_secret(self.path / "issuer" / SYSTEM_KEY),
             key.public_key().public_bytes_raw(),
             name="issuer",
-            permissions=Permissions((account_update_subject(self.accounts.account_pub),), (f"{inbox}.>",)),
+            permissions=Permissions(
+                (subject or account_update_subject(self.accounts.account_pub),), (f"{inbox}.>",)
+            ),
             expires_s=int(time.time()) + SYSTEM_LOGIN_S,
         )
         return Login(jwt=lambda: jwt, sign=key.sign)

@@ -23,7 +23,6 @@ from meshfold.core.model.registry import CONTRACTS
 from meshfold.mesh.bridge import Bridge
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.context import Context
-from meshfold.mesh.durable.options import ReadOptions, ShareOptions
 from meshfold.mesh.enrolment import Enrolment, MemberFolder, enrol_locally
 from meshfold.mesh.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.forks import check_process, register_after_fork
@@ -250,6 +249,8 @@ class Node:
         session, storing = self._running(), (keep, keep_bytes, keep_events, outbox_bytes, token)
         live = partial(session.bridge_factory.share, r, express, fence)
         if contract != "at_most_once":
+            from meshfold.mesh.durable.options import ShareOptions
+
             return session.durable.share(r, ShareOptions.of(contract, *storing), flow, live)
         if any(option is not None for option in storing):
             raise WiringError("at_most_once stores nothing", fix='pass contract="at_least_once"', item=r.text)
@@ -277,12 +278,12 @@ class Node:
         :raises GrantDenied: if this node holds no grant with META_READ on the route
         :raises WiringError: if an option does not fit the contract, or this node reads the route with other options
         """
-        contract = contract or ("at_most_once" if (name, since) == (None, None) else "at_least_once")
-        self._check_contract(contract)
-        session, options = self._running(), ReadOptions(contract, name, since)
-        return (
-            session.bridge_factory.read(r) if contract == "at_most_once" else session.durable.read(r, options)
-        )
+        if contract in (None, "at_most_once") and (name, since) == (None, None):
+            return self._running().bridge_factory.read(r)
+        from meshfold.mesh.durable.options import ReadOptions
+
+        self._check_contract(contract := contract or "at_least_once")
+        return self._running().durable.read(r, ReadOptions(contract, name, since))
 
     def request(
         self,

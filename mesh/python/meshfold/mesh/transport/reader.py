@@ -20,6 +20,8 @@ READ_BYTES: Final = 128 * 1024
 #: The longest command, and the largest message. No server sends more.
 LINE_BYTES_MAX: Final = 1024 * 1024
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
+#: Larger headers of a stored message are padding, which would take space in the store without being counted.
+STORED_HEADERS_BYTES_MAX = 512
 _VERSION: Final = "NATS/1.0"
 _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
@@ -102,6 +104,8 @@ class MessageReader(asyncio.BufferedProtocol):
         try:
             headers = _NO_HEADERS
             if words[0] == b"HMSG" and (size := int(words.pop())):
+                if size > STORED_HEADERS_BYTES_MAX and words[-1].startswith(b"$JS.ACK."):
+                    raise ValueError("headers that no entry has")
                 headers, body = _parse_headers(body[:size]), body[size:]
             sid, reply = words[2], words[3].decode() if len(words) > 3 else ""
             message = Message(words[1].decode(), body, reply, headers)

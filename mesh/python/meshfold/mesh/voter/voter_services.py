@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
@@ -27,9 +27,11 @@ from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
 from meshfold.mesh.voter.member_handlers import MemberHandlers
-from meshfold.mesh.voter.store import StoreHandlers
 from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
+
+if TYPE_CHECKING:
+    from meshfold.mesh.voter.store import StoreHandlers
 
 __all__ = ("VoterServices",)
 
@@ -82,6 +84,8 @@ class VoterServices:
 
     async def open(self) -> None:
         """Open the control log and answer the queries for voters. Raises as `Control.open`."""
+        from meshfold.mesh.voter.store import StoreHandlers
+
         runtime, requester, responder = self._runtime, self._requester, self._responder
         control = await Control.open(runtime, requester, responder, self._policy_sync)
         self.control = control

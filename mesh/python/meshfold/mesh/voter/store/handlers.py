@@ -13,7 +13,6 @@ from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import Fenced, FrameRejected, TooLarge, WiringError, WouldBlock
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable.entry import LABEL_HEADER, Label
 from meshfold.mesh.durable.messages import (
     Declare,
     Follow,
@@ -161,7 +160,8 @@ class StoreHandlers:
         await self._admit_consumer(name, sender, query.inbox)
         since_ns = query.since_ns
         if since_ns is None:
-            since_ns = min([await self._newest_ns(name, address) for address in addresses])
+            # The newest entry that was counted. The subject's last message could be a foreign one.
+            since_ns = min(self._usage(one.text).newest.time_ns for one in addresses)
         for action in (Action.META_READ, Action.PAYLOAD_OPEN):
             since_ns = max(
                 since_ns, *(runtime.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses)
@@ -186,22 +186,8 @@ class StoreHandlers:
             )
         names.add(self._stream.consumer_name(sender.tag, inbox))
 
-    async def _newest_ns(self, stream: str, address: Address) -> int:
-        """The time of a route's newest entry, or of an earlier one if its last message is a foreign one."""
-        record = self._catalog.route(address.text)
-        last = await self._stream.message(
-            stream, last_by_subj=self._runtime.subjects.route_any_site("s", address)
-        )
-        if (
-            record
-            and last
-            and Label.check(last.header(LABEL_HEADER), record.secret, last.subject, len(last.data))
-        ):
-            return last.time_ns
-        return self._usage(address.text).newest.time_ns if record else 0
-
     def _usage(self, address: str) -> Usage:
-        if (ledger := self._keeper.current) is not None:
+        if (ledger := self._keeper.current) is not None and address in ledger.routes:
             return ledger.usage(address)
         head = self._catalog.head()
         return self._catalog.usage(address, "" if head is None else head.generation)

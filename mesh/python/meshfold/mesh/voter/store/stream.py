@@ -53,20 +53,14 @@ def _format_time(time_ns: int) -> str:
 class StoredMessage(msgspec.Struct):
     """A message of the stream."""
 
-    subject: str
     seq: int
     time: str
     data: bytes = b""
-    hdrs: bytes = b""
 
     @property
     def time_ns(self) -> int:
         """When it was stored, by the broker's clock."""
         return _parse_time(self.time)
-
-    def header(self, name: str) -> str:
-        """Return the value of a header; empty if there is none."""
-        return self.hdrs.decode("latin-1").partition(f"\r\n{name}: ")[2].partition("\r\n")[0]
 
 
 class _State(msgspec.Struct):
@@ -159,7 +153,7 @@ class Stream:
         return info
 
     async def message(self, name: str, **which: int | str) -> StoredMessage | None:
-        """Return a message by `seq`, `next_by_subj` or `last_by_subj`, or None if there is none."""
+        """Return a message by `seq`, or the `next_by_subj` from there, or None if there is none."""
         return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
 
     async def delete(self, name: str, seq: int) -> None:

@@ -1,0 +1,411 @@
+"""Durable routes when the broker, disks, voters and members fail or lie."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import socket
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Bridge, Node
+from meshfold.mesh.cli.store_check import inspect_store, judge_store
+from meshfold.mesh.durable import Retention, outgoing
+from meshfold.mesh.durable.entry import LABEL_HEADER, Envelope, Label, pack
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.voter.store import keeper
+from storing import (
+    BLOBS,
+    COUNTS,
+    POLL_S,
+    collect,
+    eventually,
+    grant,
+    read_all,
+    restart_server,
+    store,
+    values,
+)
+from test_mesh_attacks import wide_open
+from test_transport_nats import PlainServer
+from voting import NAMES, Voters
+from waiting import WAIT_S
+
+MIB = 1024 * 1024
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "SETTLE_S", 0.2)
+    monkeypatch.setattr(keeper, "CHECK_S", 0.5)
+    monkeypatch.setattr(outgoing, "CONFIRM_S", 0.1)
+    monkeypatch.setattr(outgoing, "IDLE_S", 0.2)
+
+
+async def confirmed(bridge: Bridge) -> None:
+    await eventually(lambda: not bridge.counters["unconfirmed"])
+
+
+async def api(hub: Node, what: str, **body: Any) -> dict[str, Any]:
+    """Call JetStream for the mesh's stream, with the login of a voter."""
+    name = (await hub.query("durable_store", node=hub.name))["stream"]
+    answer = await hub.transport.request(
+        f"$JS.API.STREAM.{what}.{name}", json.dumps(body).encode(), timeout_s=WAIT_S
+    )
+    return dict(json.loads(answer.data))
+
+
+async def stream_shrinks(hub: Node, field: str, limit: int) -> None:
+    async with asyncio.timeout(WAIT_S):
+        while (await api(hub, "INFO"))["state"][field] > limit:  # noqa: ASYNC110 - it depends on the server
+            await asyncio.sleep(POLL_S)
+
+
+@pytest.mark.parametrize("loss", ["wiped", pytest.param("rolled back", marks=pytest.mark.slow)])
+async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Path, loss: str) -> None:
+    def lose(folder: Path) -> None:
+        shutil.rmtree(folder)
+        if loss == "rolled back":
+            shutil.copytree(tmp_path / "backup", folder)
+
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        seen, shared = collect(hub), edge.share(COUNTS, contract="at_least_once")
+        hub.read(COUNTS, name="live")
+        await store(edge, shared, range(10))
+        if loss == "rolled back":
+            await confirmed(shared)
+            restart_server(mesh, lambda folder: shutil.copytree(folder, tmp_path / "backup"))
+        await store(edge, shared, range(10, 20))
+        await confirmed(shared)
+        restart_server(mesh, lose)
+        await store(edge, shared, range(20, 30))
+        await eventually(lambda: len(seen) >= 30 and shared.counters["refilled"])
+        assert values(seen) == sorted(values(await read_all(mesh))) == list(range(30))
+        assert shared.counters["refilled"] == (20 if loss == "wiped" else 10)
+
+
+@pytest.mark.slow
+async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            shared = edge.share(COUNTS, contract="at_least_once")
+            for number in range(3):
+                await store(edge, shared, [number])
+            await confirmed(shared)
+        second = await api(hub, "MSG.GET", seq=2, next_by_subj=hub.session.runtime.subjects.every("s"))
+        await api(hub, "MSG.DELETE", seq=second["message"]["seq"])
+        seen, reader = collect(hub), hub.read(COUNTS, name="billing")
+        await eventually(lambda: len(seen) == 2)
+        assert reader.counters["dropped"] == {"link_loss": 1}
+        await reader.close()
+        hub.read(COUNTS, name="billing")
+        async with mesh.node("edge") as edge:
+            edge.share(COUNTS, contract="at_least_once")
+            await eventually(lambda: len(seen) == 3)
+        assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
+
+
+async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalMesh, tmp_path: Path) -> None:
+    folder = mesh.state_dir / "nodes" / "reader"
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        async with mesh.node("reader") as reader:
+            stream = reader.graph.stream(COUNTS, overflow="block")
+            bridge = reader.read(COUNTS, name="billing")
+            await store(edge, shared, [1])
+            await anext(stream)
+            await shared.reached("stored", WAIT_S)
+            await store(edge, shared, [2])
+            await eventually(lambda: bridge.counters["delivered"] == 2)
+            crashed = {one: one.read_bytes() for one in folder.glob("durable.db*")}
+        for path, content in crashed.items():
+            path.write_bytes(content)
+        (event,) = await read_all(mesh, name="billing")
+        assert event.value == 2 and "DELIVERY_DUPLICATED" in event.taints
+
+
+async def test_a_revoked_producer_stays_readable_and_can_add_nothing(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("operator") as operator:
+        owning = await grant(mesh, operator, "spare", Action.OWN)
+        async with mesh.node("spare") as spare:
+            shared, log = spare.share(COUNTS, contract="at_least_once"), spare.session.durable.log
+            await store(spare, shared, [1, 2])
+            await confirmed(shared)
+            await shared.close()
+            declared, tap = (
+                await log.declare(COUNTS, "at_least_once", Retention()),
+                spare.graph.links.tap(COUNTS),
+            )
+            spare.graph.publish(COUNTS, 3)
+            batch, runtime = tap.drain(), spare.session.runtime
+            assert batch is not None
+            entry = pack(log.seal(COUNTS, batch, runtime.clock.stamp(), Envelope()))
+        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        # With the broker's help it stores a frame from before the revocation, with a valid label.
+        broker, subject = wide_open(mesh), runtime.subjects.route("s", COUNTS.addr)
+        label = Label(runtime.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
+        await broker.connect()
+        await broker.request(
+            subject,
+            entry,
+            timeout_s=WAIT_S,
+            headers={LABEL_HEADER: label.encode(declared.ticket, subject, len(entry))},
+        )
+        await broker.close()
+        async with mesh.node("reader") as reader:
+            seen = collect(reader)
+            reader.read(COUNTS, since="first")
+            await eventually(lambda: reader.session.runtime.refusals.rejected["role"])
+            assert values(seen) == [1, 2]
+
+
+@pytest.mark.slow
+async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
+        shared, runtime = edge.share(COUNTS, contract="at_least_once"), edge.session.runtime
+        await store(edge, shared, [1])
+        await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+        await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+        await store(edge, shared, [2])
+        async with mesh.node("reader") as reader:
+            seen = collect(reader)
+            with pytest.raises(GrantDenied, match="grant issue reader edge/line/counts --action REPLAY_READ"):
+                await reader.read(COUNTS, since="first").ready(WAIT_S)
+            await grant(mesh, operator, "reader", Action.REPLAY_READ)
+            await eventually(lambda: values(seen) == [1, 2])
+
+
+@pytest.mark.slow
+async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
+    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True)
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
+        shared, runtime = edge.share(r, contract="at_least_once"), edge.session.runtime
+        await store(edge, shared, [1])
+        epoch = runtime.keyring.epochs.vector(r.addr.tokens, runtime.clock.now_ms())[-1]
+        await operator.query("key_shred", node="hub", route=r.address, epoch=epoch, timeout=WAIT_S)
+        await store(edge, shared, [2])
+        await grant(mesh, operator, "reader", Action.REPLAY_READ, r)
+        async with mesh.node("reader") as reader:
+            seen, bridge = collect(reader, r), reader.read(r, since="first")
+            await eventually(lambda: seen)
+            assert (values(seen), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
+
+
+async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
+        shared, runtime = edge.share(COUNTS, contract="at_least_once"), liar.session.runtime
+        await store(edge, shared, [1])
+        await confirmed(shared)
+        info, victim = await api(hub, "INFO"), runtime.subjects.route("s", COUNTS.addr)
+        own, delete = victim.replace(".edge.", ".liar."), f"$JS.API.STREAM.DELETE.{info['config']['name']}"
+        entries = liar.session.durable.log.entries([COUNTS])
+        original = await entries.next()
+        # A request to itself would open the reply subject for a login with `allow_responses`.
+        await liar.transport.publish(runtime.subjects.node("q", runtime.identity.tag), b"", reply=delete)
+        await liar.transport.barrier()
+        await liar.transport.publish(delete, b"", reply=f"{runtime.subjects.inbox(runtime.identity.tag)}.x")
+        for headers in (
+            {},
+            {"Nats-Rollup": "all"},
+            {"Nats-Msg-Id": "2"},
+            {"Status": "100"},
+            {"Pad": "x" * 9000},
+        ):
+            await liar.transport.publish(own, b"junk", reply=victim, headers=headers)
+        broker = wide_open(mesh)
+        await broker.connect()
+        for data in (original.data, original.data[:-1], original.data[:-70] + bytes(70)):
+            await broker.request(victim, data, timeout_s=WAIT_S, headers=original.headers)
+        await broker.close()
+        assert values(await read_all(mesh, since="last")) == [1]
+        await eventually(lambda: hub.session.runtime.refusals.rejected["header"] >= 12)
+        await stream_shrinks(hub, "messages", info["state"]["messages"])
+        await store(edge, shared, [2])
+        assert values(await read_all(mesh)) == [1, 2]
+        assert (await hub.query("durable_store", node="hub"))["losses"] == 0
+        for command in ("durable_trim", "durable_purge"):
+            with pytest.raises(GrantDenied):
+                await liar.query(command, node="hub", route=COUNTS.address, before_seq=9, generation="")
+        async with mesh.node("outsider") as outsider:
+            with pytest.raises(GrantDenied):
+                await outsider.session.durable.log.entries([COUNTS]).next()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [{"keep_bytes": MIB}, {"keep_events": 8}, {"keep": "4s"}], ids=str)
+async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
+    mesh: LocalMesh, limit: dict[str, Any]
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+        reader, shared = hub.read(BLOBS, name="slow"), edge.share(BLOBS, contract="at_least_once", **limit)
+        await reader.ready(WAIT_S)
+        await store(edge, shared, [b"first"])
+        await shared.reached("stored", WAIT_S)
+        await reader.close()
+        for _ in range(30):
+            await store(edge, shared, [os.urandom(100_000)])
+        await stream_shrinks(hub, "bytes", MIB + 10_000)
+        seen, reader = collect(hub, BLOBS), await hub.read(BLOBS, name="slow").ready(WAIT_S)
+        await store(edge, shared, [b"last"])
+        await eventually(lambda: values(seen[-1:]) == [b"last"] and shared.counters["outbox_bytes"] <= MIB)
+        assert reader.counters["dropped"] == {"expired": 31 - len(seen)}
+        assert len(seen) >= (1 if "keep" in limit else 8)
+        assert values(await read_all(mesh)) == [1]
+        assert (await hub.query("durable_store", node="hub"))["losses"] == 0
+
+
+@pytest.mark.slow
+async def test_a_full_store_refuses_events_and_loses_none(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outgoing, "TAP_EVENTS_MAX", 4)
+    blob = os.urandom(2 * MIB)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = await edge.share(BLOBS, contract="at_least_once", outbox_bytes=MIB).ready(WAIT_S)
+        config = (await api(hub, "INFO"))["config"]
+        await api(hub, "UPDATE", **config | {"max_bytes": MIB})
+        with pytest.raises(StoreUnavailable, match="store is full"):
+            await store(edge, shared, [blob])
+        edge.graph.publish_many(BLOBS, [b"waits"] * 4)
+        with pytest.raises(QueueFull):
+            edge.graph.publish(BLOBS, b"refused")
+        await api(hub, "UPDATE", **config)
+        await eventually(lambda: not shared.counters["pending"])
+        await shared.reached("durable", WAIT_S)
+        assert values(await read_all(mesh, BLOBS)) == [blob, *[b"waits"] * 4]
+
+
+@pytest.mark.slow
+async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_wipe(mesh: LocalMesh) -> None:
+    keys = [f"key-{number}" for number in range(10_000)]
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        async with mesh.node("edge") as edge:
+            await store(edge, edge.share(COUNTS, contract="latest"), [-1], "old")
+        async with mesh.node("edge") as edge:
+            shared = edge.share(COUNTS, contract="latest")
+            for turn in range(20):
+                edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
+            await shared.reached("durable", WAIT_S)
+            await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+            async with mesh.node("reader") as reader:
+                runtime = reader.session.runtime
+                await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+            async with mesh.node("reader") as reader:
+                bridge = reader.read(COUNTS, contract="latest")
+                await eventually(lambda: bridge.state == "ready" and shared.counters["outbox_bytes"] < MIB)
+            await stream_shrinks(hub, "bytes", MIB)
+            restart_server(mesh)
+            await store(edge, shared, [99], keys[0])
+        events = await read_all(mesh, contract="latest")
+        assert len(events) == len(keys) + 1
+        assert {one.key: one.value for one in events} == dict.fromkeys(keys, 19) | {"old": -1, keys[0]: 99}
+
+
+@pytest.mark.slow
+async def test_any_voter_keeps_the_store_and_one_alone_serves_readers(three: LocalMesh) -> None:
+    voters = Voters(three)
+    await voters.start(*NAMES)
+    try:
+        async with three.node("edge") as edge, three.node("reader") as reader:
+            shared = edge.share(COUNTS, contract="at_least_once")
+            for number in range(2):
+                await store(edge, shared, [number])
+                await confirmed(shared)
+                await voters.stop(await voters.leader())
+            seen = collect(reader)
+            await reader.read(COUNTS, since="first").ready(WAIT_S)
+            await voters.stop(*voters.nodes)
+            await store(edge, shared, [2])
+            await eventually(lambda: values(seen) == [0, 1, 2])
+    finally:
+        await voters.stop(*voters.nodes)
+
+
+@pytest.mark.parametrize("flags", [None, "js_ack_fc_v2: true"])
+async def test_other_servers_work_or_say_what_is_missing(
+    mesh: LocalMesh, tmp_path: Path, flags: str | None
+) -> None:
+    config = f'jetstream {{ store_dir: "{tmp_path}/js" }}\nfeature_flags {{ {flags} }}' if flags else ""
+    server = PlainServer(tmp_path / "plain", f"max_control_line: 65536\n{config}")
+    try:
+        mesh.announce(f"nats://127.0.0.1:{await server.port()}")
+        async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+            shared, blobs = edge.share(BLOBS, contract="at_least_once"), [bytes(500_000)] * 12
+            if flags:
+                await store(edge, shared, blobs)
+                assert values(await read_all(mesh, BLOBS)) == blobs
+                return
+            for bridge in (shared, hub.read(BLOBS, since="first")):
+                with pytest.raises(ConfigError, match="need JetStream"):
+                    await bridge.ready(WAIT_S)
+            assert "need JetStream" in judge_store({}, await inspect_store(edge))[0]
+            edge.share(COUNTS)
+            await hub.read(COUNTS).ready(WAIT_S)
+    finally:
+        server.stop()
+
+
+@pytest.mark.slow
+async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    with contextlib.ExitStack() as stack:
+        ports = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)
+        ]
+    routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports)
+    servers = {
+        f"s{port}": PlainServer(
+            tmp_path / str(port),
+            f'server_name: s{port}\nmax_control_line: 65536\njetstream {{ store_dir: "{tmp_path}/{port}" }}\n'
+            f'cluster {{ name: c, listen: "127.0.0.1:{port}", routes: [{routes}] }}',
+        )
+        for port in ports
+    }
+    try:
+        mesh.announce(",".join([f"nats://127.0.0.1:{await one.port()}" for one in servers.values()]))
+        async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+            seen, shared = collect(hub), edge.share(COUNTS, contract="at_least_once")
+            hub.read(COUNTS, name="live")
+            await store(edge, shared, range(10))
+            info = await api(hub, "INFO")
+            assert info["config"]["num_replicas"] == 3
+            servers[info["cluster"]["leader"]].process.kill()
+            await store(edge, shared, range(10, 20))
+            await confirmed(shared)
+            await shared.reached("stored", WAIT_S)
+            assert values(seen) == list(range(20))
+    finally:
+        for server in servers.values():
+            server.stop()
+
+
+@pytest.mark.slow
+async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
+    async def run(*words: str) -> Any:
+        command = sys.executable, "-m", "meshfold.mesh", *words, "--json"
+        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        return json.loads((await process.communicate())[0])
+
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            shared = edge.share(COUNTS, contract="at_least_once", keep="1h", keep_events=50)
+            await store(edge, shared, range(7))
+            await confirmed(shared)
+        shown = await run("route", "show", COUNTS.text)
+        assert shown["keep"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
+        assert (shown["contract"], shown["stored"]["events"]) == ("at_least_once", 7)
+        (row,) = [one for one in (await run("doctor"))["checks"] if one["name"] == "store"]
+        assert "sync_interval 1s" in row["detail"] and not row["warn"]
+        assert (await run("route", "purge", COUNTS.text, "--yes"))["events"] == 7
+        assert (await api(hub, "INFO"))["state"]["messages"] == 0

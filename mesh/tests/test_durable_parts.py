@@ -1,0 +1,126 @@
+"""The state machines of durable routes, against simple models."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from meshfold.core import Graph
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.cli.store_check import judge_store
+from meshfold.mesh.durable import Position, Retention, StoredBatch
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable.messages import Anchor
+from meshfold.mesh.durable.values import Values
+from meshfold.mesh.voter.store.usage import SPANS_MAX, Usage
+from meshfold.security import NodeKeys
+from meshfold.security.stored import StoreCheckpoint
+from storing import BLOBS, COUNTS
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_position_has_exactly_the_numbers_that_were_added(seed: int) -> None:
+    chance, position, model = random.Random(seed), Position(), set[int]()
+    for _ in range(200):
+        first = chance.randint(1, 400)
+        last = first + chance.randrange(4)
+        assert position.has(b"a", first, last) == model.issuperset(range(first, last + 1))
+        position.touch(b"a").add(first, last)
+        model.update(range(first, last + 1))
+        position = Position.decode(position.encode())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) -> None:
+    chance, usage, stored = random.Random(seed), Usage(""), dict[int, tuple[int, int]]()
+    retention = Retention(chance.uniform(50, 500), chance.randint(5000, 50_000), chance.randint(200, 2000))
+    for seq in range(1, 800):
+        stored[seq] = chance.randint(1, 200), chance.randint(1, 9)
+        usage.add(Anchor(seq, seq * 10**9), *stored[seq], retention)
+        usage.expire(retention, seq * 10**9)
+        stored = {number: one for number, one in stored.items() if number >= usage.floor_seq}
+        assert (usage.entries, usage.events) == (len(stored), sum(events for _, events in stored.values()))
+        assert sum(size for size, _ in stored.values()) == usage.size_bytes <= retention.size_bytes
+        assert usage.events <= (retention.events or 0) * 1.1 and len(stored) <= (retention.age_s or 0) * 1.1
+        assert len(stored) >= min(seq, 25) and len(usage.spans) <= SPANS_MAX
+
+
+def table(batches: list[StoredBatch]) -> Values:
+    position = Position()
+    values = Values(position)
+    for batch in batches:
+        if batch.schema_id != SNAPSHOT_SCHEMA:
+            position.touch(batch.source).add(batch.first_seq, batch.last_seq)
+        values.apply(batch)
+    return values
+
+
+def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
+    for seed in range(300):
+        chance, log, model = random.Random(seed), list[StoredBatch](), dict[str, tuple[bytes, int]]()
+        graphs = [Graph(producer=bytes([n]) * 8, incarnation=bytes(8)) for n in range(3)]
+        taps, tokens = (
+            [graph.links.tap(COUNTS) for graph in graphs],
+            sorted(chance.randrange(3) for _ in graphs),
+        )
+        for seq in range(20):
+            writer, key = chance.randint(0, min(2, seq // 5)), chance.choice("abcdef")
+            event, batch = graphs[writer].publish(COUNTS, seq, key=key), taps[writer].drain()
+            assert batch is not None
+            if all(one.token <= tokens[writer] for one in log):
+                model[key] = batch.producer, event.seq
+            ids = batch.producer, batch.producer, batch.incarnation
+            log.append(
+                StoredBatch(
+                    seq,
+                    COUNTS,
+                    *ids,
+                    event.seq,
+                    1,
+                    COUNTS.schema.id,
+                    batch.meta,
+                    batch.payload,
+                    tokens[writer],
+                )
+            )
+        trimmed, made, arrives = sorted(chance.randint(0, len(log)) for _ in range(3))
+        base = table(log[:made])
+        parts = [
+            StoredBatch(0, COUNTS, b"", b"", b"", 1, 1, SNAPSHOT_SCHEMA, one.meta, one.payload, base.token)
+            for one in base.snapshot()
+        ]
+        found = table([*log[trimmed:arrives], *parts, *log[arrives:]])
+        assert {(one.producer, one.first_seq) for one in found} == set(model.values()), f"seed {seed}"
+
+
+def test_a_checkpoint_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:
+    voter, cluster, producer = NodeKeys.generate(), bytes(16), bytes(32)
+    raw = StoreCheckpoint.sign(voter, cluster, COUNTS.addr, producer, [(3, b"a" * 32)])
+    StoreCheckpoint.parse(raw).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
+    for at in range(len(raw)):
+        for changed in (raw[:at], raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]):
+            with pytest.raises(FrameRejected):
+                StoreCheckpoint.parse(changed).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
+    for r, pub, signer in (
+        (BLOBS, producer, voter.node_pub),
+        (COUNTS, b"x" * 32, voter.node_pub),
+        (COUNTS, producer, producer),
+    ):
+        with pytest.raises(FrameRejected):
+            StoreCheckpoint.parse(raw).verify(cluster, r.addr, pub, {signer})
+
+
+def test_doctor_names_each_weak_setting_of_a_server() -> None:
+    store = {
+        "stream": "MF",
+        "routes": 2,
+        "losses": 0,
+        "replicas": 1,
+        "config": {"sync_interval": 120 * 10**9},
+    }
+    detail, fix = judge_store({"version": "2.12.12", "cluster": "c"}, store)
+    assert "sync_interval 120s" in detail and all(
+        word in fix for word in ("--replicas 3", "1s or always", "2.14.3")
+    )
+    strong = store | {"replicas": 3, "config": {"sync_always": True}}
+    assert judge_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""

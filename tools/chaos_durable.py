@@ -1,0 +1,210 @@
+"""The workload `durable` of `chaos.py`: no acknowledged event is lost, and none is processed twice.
+
+`source` stores numbers at least once. `relay` numbers them in a stateful operator, effectively once. The driver reads both routes
+during the run, and a new node reads them from the beginning afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import shutil
+import signal
+import time
+from collections.abc import Awaitable, Callable
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from chaos_mesh import WAIT_S, until
+from chaos_workloads import EVENTS_PER_S, Workload
+from meshfold.core import Schema, route
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Bridge, Node
+from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder
+from meshfold.security import AT_ONCE, Capability, Grant
+from meshfold.security.caveat import Caveat, CaveatKind
+
+if TYPE_CHECKING:
+    from chaos import Faults
+
+NUMBERS: Final = route("plant", "chaos", "numbers", schema=Schema.int())
+COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int())
+#: A number has the run of the source above these bits. The relay puts its count above the number.
+RUN_SHIFT: Final = 24
+COUNT_SHIFT: Final = 36
+REPLAY: Final = Capability(Action.REPLAY_READ, ">", (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),))
+
+
+def _note_acknowledged(run: int, count: int) -> None:
+    Path("acknowledged.new").write_text(str(count))
+    Path("acknowledged.new").replace(f"{run}.acknowledged")
+
+
+def _next_run() -> int:
+    run = len(list(Path().glob("*.acknowledged")))
+    _note_acknowledged(run, 0)
+    return run
+
+
+def _is_storing() -> bool:
+    return Path("store").exists()
+
+
+async def _share(node: Node) -> Bridge:
+    while True:
+        with contextlib.suppress(MeshfoldError):
+            return node.share(NUMBERS, contract="at_least_once")
+        await asyncio.sleep(0.1)
+
+
+async def source(node: Node, stop: asyncio.Event) -> None:
+    """Publish while the file `store` exists, and write down how many events have reached the level `queued`."""
+    bridge, run, count, last_s = await _share(node), _next_run(), 0, time.monotonic()
+    while not stop.is_set():
+        await asyncio.sleep(0.02)
+        due = int((time.monotonic() - last_s) * EVENTS_PER_S)
+        last_s += due / EVENTS_PER_S
+        if due and _is_storing():
+            first = (run << RUN_SHIFT) + count
+            node.graph.publish_many(NUMBERS, list(range(first, first + due)))
+            count += due
+        with contextlib.suppress(MeshfoldError):
+            await bridge.reached("queued", 1.0)
+            _note_acknowledged(run, count)
+
+
+def _count(last: int, number: int) -> int:
+    return ((last >> COUNT_SHIFT) + 1) << COUNT_SHIFT | number
+
+
+async def relay(node: Node, stop: asyncio.Event) -> None:
+    """Pass each number on, with the count of all numbers so far."""
+    node.share(COUNTED, contract="effectively_once")
+    node.graph.pipe(NUMBERS).scan(_count, 0).into(COUNTED)
+    node.read(NUMBERS, contract="effectively_once", name="relay")
+    await stop.wait()
+
+
+def tally(acknowledged: set[int], numbers: list[int], counted: list[int]) -> dict[str, int]:
+    """Count what is wrong with what a reader has received of the two routes."""
+    relayed = [one & ((1 << COUNT_SHIFT) - 1) for one in counted]
+    return {
+        "lost": len(acknowledged.difference(numbers)) + len(acknowledged.difference(relayed)),
+        "repeated": len(numbers) - len(set(numbers)) + len(relayed) - len(set(relayed)),
+        "out_of_order": sum(a > b for row in (numbers, relayed) for a, b in pairwise(row)),
+        "miscounted": sum(one >> COUNT_SHIFT != count for count, one in enumerate(counted, 1)),
+    }
+
+
+def _read(node: Node) -> tuple[list[int], list[int]]:
+    numbers, counted = list[int](), list[int]()
+    node.graph.observe(NUMBERS, lambda event: numbers.append(event.value))
+    node.graph.observe(COUNTED, lambda event: counted.append(event.value))
+    node.read(NUMBERS, since="first")
+    node.read(COUNTED, since="first")
+    return numbers, counted
+
+
+class Durable(Workload):
+    """2,000 events a second through two durable routes."""
+
+    killable = ("source", "relay")
+
+    async def start(self) -> None:
+        """Start the two nodes, and read both routes."""
+        for name in self.killable:
+            await self.mesh.add_node(name, f"chaos_durable:{name}")
+        for name in ("relay", "driver"):
+            await self._grant(name, REPLAY)
+        self._owning = await self._grant("source", Capability(Action.OWN, NUMBERS.address))
+        self._received = _read(self.driver)
+        (self.mesh.folder / "store").touch()
+        await until(lambda: self._received[1], "the relay works")
+
+    async def _ask(self, command: str, **args: Any) -> None:
+        await self.driver.session.voter_client.ask(command, args, 10.0)
+
+    async def _grant(self, name: str, capability: Capability) -> Grant:
+        grant = AuthorityFolder.open(self.mesh.folder / self.mesh.voters[0] / "authority").issuer.issue_grant(
+            MemberFolder.open(self.mesh.folder / name).enrolment().identity.node_pub,
+            (capability,),
+            not_before_ms=AT_ONCE,
+            not_after_ms=int(time.time() + 86_400) * 1000,
+            policy_epoch=self.driver.session.runtime.policy_epoch,
+        )
+        await self._ask("grant_issue", grant=grant.raw.hex())
+        return grant
+
+    def faults(self, faults: Faults) -> list[Callable[[], Awaitable[object]]]:
+        """Faults of the stores, of keys and of grants."""
+        return [
+            lambda: self._wipe(faults),
+            lambda: self._fill_server(faults),
+            lambda: self._revoke(faults),
+            lambda: asyncio.gather(self._rotate(faults), faults.kill("relay")),
+            lambda: faults.fill_disk("source"),
+            lambda: faults.fill_disk("relay"),
+        ]
+
+    async def _wipe(self, faults: Faults) -> None:
+        os.kill(self.mesh.server.pid, signal.SIGKILL)
+        await faults.lasts("wiped store")
+        shutil.rmtree(self.mesh.folder / "server" / "jetstream")
+        self.mesh.restart_server()
+
+    async def _fill_server(self, faults: Faults) -> None:
+        resource.prlimit(self.mesh.server.pid, resource.RLIMIT_FSIZE, (4096, 4096))
+        await faults.lasts("full disk", "server")
+        # After a failed write the server does not use the stream until it is restarted.
+        self.mesh.restart_server()
+
+    async def _rotate(self, faults: Faults) -> None:
+        await self._ask("key_rotate", route=">")
+        await faults.lasts("key rotation")
+
+    async def _revoke(self, faults: Faults) -> None:
+        await self._ask("grant_revoke", id=self._owning.hash.hex())
+        await faults.lasts("revocation", "source")
+        self._owning = await self._grant("source", Capability(Action.OWN, NUMBERS.address))
+
+    async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
+        """Stop publishing, and compare. The new reader begins after the source was revoked and killed."""
+        (self.mesh.folder / "store").unlink()
+        await asyncio.sleep(2.0)
+        runs = {int(path.stem): int(path.read_text()) for path in self.mesh.folder.glob("*.acknowledged")}
+        acknowledged = {(run << RUN_SHIFT) + number for run, count in runs.items() for number in range(count)}
+        figures = {"driver": await self._compare(self.driver, acknowledged, self._received)}
+        await self.mesh.enrol("auditor")
+        await self._grant("auditor", REPLAY)
+        await self._ask("grant_revoke", id=self._owning.hash.hex())
+        self.mesh.kill("source")
+        async with self.mesh.node("auditor") as auditor:
+            figures["auditor"] = await self._compare(auditor, acknowledged, _read(auditor))
+        wrong = [
+            f"{name}: {count} events {what}"
+            for name, row in figures.items()
+            for what, count in row.items()
+            if count
+        ]
+        if wrong:
+            answers = (await self.driver.query("status"))["answers"]
+            wrong += [problem for status in answers.values() for problem in status["problems"]]
+        return {"acknowledged": len(acknowledged), **figures}, wrong
+
+    async def _compare(
+        self, node: Node, acknowledged: set[int], received: tuple[list[int], list[int]]
+    ) -> dict[str, int]:
+        end = time.monotonic() + WAIT_S / 2
+        while min(map(len, received)) < len(acknowledged) or tally(acknowledged, *received)["lost"]:
+            if time.monotonic() > end:
+                break
+            await asyncio.sleep(1.0)
+        rows = (await node.query("flow", node=node.name))["routes"]
+        return tally(acknowledged, *received) | {
+            "unexplained": sum(abs(row["unexplained"]) for row in rows),
+            "dropped": sum(sum(row["dropped"].values()) for row in rows),
+        }
