@@ -191,6 +191,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
         shared, runtime = edge.share(r, contract="at_least_once"), edge.session.runtime
         await store(edge, shared, [1])
         epoch = runtime.keyring.epochs.vector(r.addr.tokens, runtime.clock.now_ms())[-1]
+        assert epoch == 1
         await operator.query("key_shred", node="hub", route=r.address, epoch=epoch, timeout=WAIT_S)
         await store(edge, shared, [2])
         await grant(mesh, operator, "reader", Action.REPLAY_READ, r)

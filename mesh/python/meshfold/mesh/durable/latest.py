@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+import asyncio
+from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected
+from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.incoming import DurableRead
@@ -17,6 +18,11 @@ from meshfold.mesh.durable.values import Part
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("LatestRead",)
+
+#: Values after which other tasks get a turn.
+TURN_VALUES: Final = 256
+#: Loads that may meet a replaced key before the reader fails. A running owner encrypts the values again meanwhile.
+LOADS_MAX: Final = 4
 
 
 class LatestRead(DurableRead):
@@ -32,11 +38,21 @@ class LatestRead(DurableRead):
         self._token = 0
 
     async def _read(self) -> None:
+        for attempt in range(1, LOADS_MAX + 1):
+            try:
+                return await self._load_and_follow()
+            except GrantDenied as error:
+                if attempt == LOADS_MAX or error.fields.get("action") != "REPLAY_READ":
+                    raise
+
+    async def _load_and_follow(self) -> None:
         async with self._log.follow([self.route]) as follower:
             self._follower = follower
             await self._open(follower)
             values = await load_values(self._runtime, self._log, follower)
-            for value in values:
+            for count, value in enumerate(values, 1):
+                if not count % TURN_VALUES:
+                    await asyncio.sleep(0)
                 if value.token >= self._token and not self._applied.has(
                     value.source, value.first_seq, value.first_seq
                 ):

@@ -52,6 +52,7 @@ async def load_values(runtime: Runtime, log: DurableLog, follower: Follower) -> 
             values.apply(batch)
         except FrameRejected as error:
             runtime.refusals.reject(error.reason, batch.route.text)
+        await asyncio.sleep(0)
     return values
 
 

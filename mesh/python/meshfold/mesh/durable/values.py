@@ -78,11 +78,15 @@ class Values:
         self._position = position
         #: for each key the newest event of each incarnation, as a batch of its own; the last one wins
         self._keys: dict[str | None, list[StoredBatch]] = {}
+        #: consecutive batches of one writer: the first, and the newest event of each key. They are merged without a Python loop
+        self._run: StoredBatch | None = None
+        self._run_rows: dict[str | None, tuple[int, bytes, bytes]] = {}
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
         self.token = 0
 
     def __iter__(self) -> Iterator[StoredBatch]:
+        self._end_run()
         return (found[-1] for found in self._keys.values() if found)
 
     def apply(self, batch: StoredBatch) -> None:
@@ -102,8 +106,18 @@ class Values:
         )
         if rows is None:
             raise FrameRejected("batch", "the frame has no valid batch")
+        run = self._run
+        if run is None or run.late or batch.late or _writer(run) != _writer(batch):
+            self._end_run()
+            self._run = batch
+        self._run_rows.update(rows)
+
+    def _end_run(self) -> None:
+        batch, rows, self._run, self._run_rows = self._run, self._run_rows, None, {}
+        if batch is None:
+            return
         ids = batch.producer, batch.incarnation
-        for key, (seq, meta, payload) in rows:
+        for key, (seq, meta, payload) in sorted(rows.items(), key=lambda row: row[1][0]):
             known = self._keys.pop(key, [])
             others = [one for one in known if (one.producer, one.incarnation) != ids]
             value = _value(batch, _Row(key, *ids, seq, batch.schema_id, meta), batch.payload and payload)
@@ -119,6 +133,7 @@ class Values:
 
     def _apply_part(self, batch: StoredBatch) -> None:
         part, payloads = Part.of(batch)
+        self._end_run()
 
         def is_included(one: StoredBatch) -> bool:
             return part.position.has(one.source, one.first_seq, one.first_seq)
@@ -138,6 +153,7 @@ class Values:
 
     def snapshot(self) -> list[Sections]:
         """Return the table as the parts of a snapshot."""
+        self._end_run()
         groups, size, name = [list[tuple[_Row, bytes]]()], 0, os.urandom(8)
         for key, known in self._keys.items():
             for one in known[-1:]:
@@ -164,3 +180,7 @@ def _value(batch: StoredBatch, row: _Row, payload: bytes | None) -> StoredBatch:
     return StoredBatch(
         batch.seq, batch.route, *ids, row.seq, 1, row.schema_id, row.meta, payload, batch.token
     )
+
+
+def _writer(batch: StoredBatch) -> tuple[bytes, int, bytes]:
+    return batch.source, batch.token, batch.schema_id

@@ -351,6 +351,8 @@ class PolicyStore:
         now_ms = self._runtime.clock.now_ms()
 
         def declared(record: PolicyRecord) -> PolicyRecord:
+            if record.epochs.outside(address.tokens):
+                return record  # another query came first
             one = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
             return replace(record, epochs=record.epochs.with_raise(one, now_ms))
 
