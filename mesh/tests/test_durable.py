@@ -139,7 +139,10 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
         log, position = edge.session.durable.log, Position()
         for r in (COUNTS, BLOBS):
             await log.declare(r, "effectively_once", Retention())
-        rounds = ([(COUNTS, 1), (BLOBS, 1), (COUNTS, 1), (COUNTS, 2)], [(BLOBS, 1), (BLOBS, 5), (BLOBS, 3)])
+        rounds: tuple[list[tuple[Any, int]], ...] = (
+            [(COUNTS, 1), (BLOBS, 1), (COUNTS, 1), (COUNTS, 2)],
+            [(BLOBS, 1), (BLOBS, 5), (BLOBS, 3)],
+        )
         found: list[tuple[str, int, int, int, bool]] = []
         for batches in rounds:
             numbers = [
