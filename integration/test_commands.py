@@ -178,6 +178,9 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "key rotate",
         "key shred",
         "query",
+        "queue ls",
+        "queue redrive",
+        "queue show",
         "recover",
         "trace",
     }

@@ -12,6 +12,7 @@ from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, Wiri
 from meshfold.core.model.registry import Action
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.queues.messages import LeaseQuery
+from meshfold.mesh.telemetry.metrics import render
 from meshfold.security import Capability
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
@@ -56,6 +57,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
         poison = collect(hub, POISON)
         await until(lambda: poison)
         assert poison[0].operator == "orders poison: print, attempt 2: OSError: no paper"
+        assert b'what="dead_letters",work="orders"} 1.0' in render([a.vitals() or {}])
         await (await queue.consumer("bill").areceive()).ack()
         assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
         again = await printer.areceive()
@@ -108,5 +110,10 @@ async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
         await job.nack(retryable=False, reason="no paper")
         assert (await meshfold_queue("ls")).splitlines()[1].split() == ["line/jobs", "a", "0", "1", "0", "1"]
         assert f"{job.id}  consumers, attempt 1: no paper" in await meshfold_queue("show", "line/jobs")
+        assert json.loads(await meshfold_queue("ls", "--json"))["queues"][0]["dead"] == 1
+        assert (
+            json.loads(await meshfold_queue("show", "line/jobs", "--json"))["dead_letters"][0]["job"]
+            == job.id
+        )
         await meshfold_queue("redrive", "line/jobs", "--job", "other", code=1)
         assert json.loads(await meshfold_queue("redrive", "line/jobs", "--json"))["redriven"] == 1

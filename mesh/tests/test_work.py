@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from meshfold.consensus import Lease
 from meshfold.core import Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work.term import Term
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
@@ -179,3 +181,22 @@ async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: Local
         await shared.reached("durable", timeout=WAIT_S)
         with pytest.raises(WiringError, match="needs every event"):
             await a.singleton("totals")(add_up).ready(WAIT_S)
+
+
+@pytest.mark.parametrize("queued", [False, True])
+async def test_a_trace_continues_through_work(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, queued: bool
+) -> None:
+    monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        totals, cause = collect(hub, TOTALS), hub.graph.publish(NUMBERS, 1)
+        if queued:
+            (await a.queue("totals", NUMBERS, results=TOTALS, lease=LEASE_S).consumer().areceive()).ack(1)
+        else:
+            a.singleton("totals", lease=LEASE_S)(add_up)
+        await until(lambda: totals)
+        spans = [one for node in (hub, a) for one in node.session.runtime.recorder.kept()]
+        (made,) = [one for one in a.session.runtime.recorder.kept() if one.event == totals[0].id]
+        assert made.trace == cause.trace and made.parent in {one.span for one in spans}
+        assert cause.time <= made.start <= time.time_ns()

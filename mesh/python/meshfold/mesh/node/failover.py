@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.rpc.election import MeshElectorate
@@ -70,6 +70,10 @@ class Failover:
 
         retention = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None).retention
         return lambda specs: self.works.start(specs, lease_s, retention)
+
+    def figures(self) -> list[dict[str, Any]]:
+        """Return the rows of `Works.figures`."""
+        return self.works.figures() if "works" in vars(self) else []
 
     async def close(self) -> None:
         """Hand everything over to other nodes."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.voter_services import VoterServices
@@ -20,12 +21,18 @@ class MetricsSnapshot:
     """Makes the document of one node."""
 
     def __init__(
-        self, runtime: Runtime, bridges: Bridges, receiver: HeartbeatReceiver, voter: VoterServices
+        self,
+        runtime: Runtime,
+        bridges: Bridges,
+        receiver: HeartbeatReceiver,
+        voter: VoterServices,
+        failover: Failover,
     ) -> None:
         self._runtime = runtime
         self._bridges = bridges
         self._receiver = receiver
         self._voter = voter
+        self._failover = failover
 
     def document(self, may_read: Callable[[str], bool] = lambda route: True) -> dict[str, Any]:
         """Return the document, with the routes that may be read. `may_read` gets their short form."""
@@ -53,6 +60,7 @@ class MetricsSnapshot:
             ],
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
             "queues": [row for row in self._queue_rows() if may_read(row["route"])],
+            "work": [row for row in self._failover.figures() if may_read(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
             "denials": runtime.refusals.denials,
             "failures": runtime.graph.failures()[0],

@@ -108,12 +108,12 @@ class Session:
         self.write_client = WriteClient(runtime, requester, bridges.write_servers, discovery.seek_owner)
         self.electorate = MeshElectorate(voters)
         self.control_log = RemoteLog(voters, voter.log_status)
-        self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter)
+        self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable.log)
+        self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover)
         self.handlers = NodeHandlers(
             runtime, requester, responder, bridges, receiver, discovery, clock_check, voter, self.metrics
         )
         answer_graph_queries(runtime, responder)
-        self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable.log)
         PayloadServer(runtime, responder, policy_sync, bridges.shared)
         self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 

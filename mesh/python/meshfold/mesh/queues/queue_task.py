@@ -7,7 +7,16 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import msgspec
-from meshfold._native import derive_all, now_ns, pack_event, pack_events, redact, unpack_events, with_payload
+from meshfold._native import (
+    derive_all,
+    now_ns,
+    pack_event,
+    pack_events,
+    push_events,
+    redact,
+    unpack_events,
+    with_payload,
+)
 from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError, WouldBlock
 from meshfold.core.flow.mailbox import GroupSnapshot
@@ -106,6 +115,8 @@ class QueueTask(Task):
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
         """Add new jobs. One that is too large becomes a dead letter without its payload."""
         self._counters["read"] += len(events)
+        # This records the spans of their arrival, which are the parents of the results' spans.
+        push_events(self._graph, route, events)
         limit = min(JOB_BYTES_MAX, self.settings.jobs_bytes)
         self._entering, self._batch = events, pack_events(events)
         if len(self._batch) > limit:
@@ -241,6 +252,14 @@ class QueueTask(Task):
         if len(self._answers) > ANSWERS_MAX:
             del self._answers[next(iter(self._answers))]
         return answer
+
+    def gauges(self) -> dict[str, int]:
+        """Return the number of jobs, of dead letters and of consumers."""
+        return {
+            "jobs": self._table.depth,
+            "dead_letters": len(self._dead.parts),
+            "consumers": len(self._heard),
+        }
 
     def snapshot(self, node: str) -> QueueSnapshot:
         """Return the present state."""

@@ -44,6 +44,7 @@ class _Collector:
     def collect(self) -> Iterator[Metric]:
         yield from _node_metrics(self._nodes)
         yield from _route_metrics(self._nodes)
+        yield from _work_metrics(self._nodes)
         yield from _refusal_metrics(self._nodes)
         yield from _mesh_metrics(self._nodes)
 
@@ -193,6 +194,22 @@ def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
             for key, row in queues
             for reason, count in _from_zero(DROP_REASONS, row["dropped"])
         ),
+    )
+
+
+def _work_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
+    tasks = [((n["node"], row["work"], row["task"]), row) for n in nodes for row in n.get("work", ())]
+    yield _counter(
+        "meshfold_work_events",
+        "What the tasks that run here have counted, on any node.",
+        ("node", "work", "task", "what"),
+        (((*key, what), count) for key, row in tasks for what, count in row["counters"].items()),
+    )
+    yield _gauge(
+        "meshfold_work_queue_size",
+        "Jobs, dead letters and consumers of the work queues that run here.",
+        ("node", "work", "what"),
+        (((*key[:2], what), count) for key, row in tasks for what, count in row["gauges"].items()),
     )
 
 

@@ -11,7 +11,8 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Final
 
@@ -60,6 +61,9 @@ class Recorder:
         self._make_exporter = exporter
         self._now_ns = now_ns
         self._tracing = Tracing(graph)
+        #: of further graphs, and the (recorded, dropped) of those that have ended
+        self._others: list[Tracing] = []
+        self._ended = (0, 0)
         self._kept: deque[SpanRecord] = deque(maxlen=KEPT_RECORDS)
         self._waiting: deque[SpanRecord] = deque()
         self._denials: deque[SpanRecord] = deque()
@@ -99,6 +103,28 @@ class Recorder:
         self._thread = threading.Thread(target=self._run, name=f"meshfold-spans-{node}", daemon=True)
         self._thread.start()
 
+    @contextmanager
+    def including(self, graph: Graph) -> Generator[None]:
+        """Record the spans of a further graph while a block runs. It continues traces, and begins none."""
+        if self._thread is None:
+            yield
+            return
+        tracing, settings = Tracing(graph), self._settings
+        tracing.start(0.0, 0, settings.spans_per_s)
+        with self._lock:
+            self._others.append(tracing)
+        try:
+            yield
+        finally:
+            self._take()
+            with self._lock:
+                self._others.remove(tracing)
+                recorded, dropped = tracing.counts()
+                self._ended = (
+                    self._ended[0] + recorded,
+                    self._ended[1] + dropped + len(tracing.take(recorded)),
+                )
+
     def _run(self) -> None:
         while True:
             self._wake.wait(self._settings.interval_s)
@@ -123,6 +149,8 @@ class Recorder:
         with self._lock:
             room = WAITING_MAX - len(self._waiting)
             records = self._tracing.take(min(room, TAKE_RECORDS)) if room > 0 else []
+            for tracing in self._others:
+                records += tracing.take(max(0, min(room - len(records), TAKE_RECORDS)))
             records += (self._denials.popleft() for _ in range(min(len(self._denials), room)))
             self._kept.extend(records)
             self._waiting.extend(records)
@@ -197,7 +225,9 @@ class Recorder:
 
     def counters(self) -> dict[str, int]:
         """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and `dropped` (buffer full)."""
-        recorded, dropped = self._tracing.counts()
+        with self._lock:
+            counts = [self._ended, *(one.counts() for one in (self._tracing, *self._others))]
+        recorded, dropped = (sum(column) for column in zip(*counts, strict=True))
         return {
             "recorded": recorded,
             "exported": self._exported,

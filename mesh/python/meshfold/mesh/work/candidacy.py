@@ -118,7 +118,8 @@ class Candidacy:
                 self._memory = journal.state
                 self.term = Term(runtime, log, spec, lease, journal, graph, inputs)
                 self._started()
-                await self.term.run()
+                with runtime.recorder.including(graph.graph):
+                    await self.term.run()
 
     async def _restore(self, journal: Journal) -> Head:
         """Claim the journal, and leave the newest state in it.

@@ -41,6 +41,10 @@ class Task(ABC):
         """Act on the time of the graph. Return when to call this next, in ns of that time."""
         return None
 
+    def gauges(self) -> dict[str, int]:
+        """Return figures of the present, for the metrics."""
+        return {}
+
     def store_lost(self) -> None:
         """Note that the broker has lost data."""
         return

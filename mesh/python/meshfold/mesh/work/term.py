@@ -137,7 +137,7 @@ class Term:
         taints = [Taint.TRUST_PLAINTEXT] if route.secrecy == "none" else []
         if batch.late:
             taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
-            counters["missed"] = max(0, counters["missed"] - batch.count + batch.seen)
+            counters["recovered"] += batch.count - batch.seen
         try:
             payload = batch.upcast(self._runtime.refusals.reject)
             events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, taints)

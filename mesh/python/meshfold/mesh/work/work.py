@@ -45,7 +45,8 @@ class TaskStatus:
     :param node: the node that runs it; None during a takeover
     :param token: the number of that node's fencing token
     :param counters: since the task was first declared. Events that it has `read` and `published`. Only if there are any:
-        calls that `failed`; events that were `missed` in the store, `refused` as invalid, or had `no_key`; `lost_commits`
+        calls that `failed`; events that were `missed` in the store, `recovered` later, `refused` as invalid, or had `no_key`;
+        `lost_commits`
     """
 
     name: str

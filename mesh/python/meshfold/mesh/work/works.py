@@ -5,18 +5,32 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from meshfold.core.errors import WiringError
 from meshfold.mesh.durable import DurableLog, Retention
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
 from meshfold.mesh.work.work import Work
 
 __all__ = ("Works",)
 
 STATE_BYTES_MIN: Final = 1024 * 1024
+#: The counters that are metrics.
+COUNTERS: Final = (
+    "read",
+    "published",
+    "failed",
+    "missed",
+    "recovered",
+    "refused",
+    "no_key",
+    "expired",
+    "dead_dropped",
+    "lost_commits",
+)
 
 
 class Works:
@@ -42,6 +56,21 @@ class Works:
                 raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
             self._works[name] = Work(self._runtime, self._log, self._voters, specs, lease_s, keep)
             return self._works[name]
+
+    def figures(self) -> list[dict[str, Any]]:
+        """Return a row for each task that this node runs. Who may read its journal, which is the `route`, may see it."""
+        return [
+            {
+                "route": TaskName(name, task).journal.text,
+                "work": name,
+                "task": task,
+                "counters": {what: term.counters.get(what, 0) for what in COUNTERS},
+                "gauges": term.task.gauges(),
+            }
+            for name, work in list(self._works.items())
+            for task in work.running
+            if (term := work.term(task)) is not None
+        ]
 
     async def close(self) -> None:
         """Hand all work over to other nodes."""
