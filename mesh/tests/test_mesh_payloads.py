@@ -180,3 +180,14 @@ async def test_the_owner_checks_the_grant(
         args: dict[str, Any] = {"route": SCANS.address, "reference": event.payload_reference}
         with pytest.raises(error):
             await outsider.query("payload", node="edge", timeout=WAIT_S, number=0, offset=0, **args)
+
+
+@pytest.mark.slow
+async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: LocalMesh) -> None:
+    slowly = (Caveat(CaveatKind.BYTES_PER_S, (1000,)),)
+    mesh.grant("outsider", Capability(Action.META_READ | Action.PAYLOAD_OPEN, SCANS.address, slowly))
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
+        edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA[:2000]))
+        event, began = await arrived(edge, outsider, SCANS), edge.session.loop.time()
+        assert (await outsider.graph.payloads.aopen(event)).data == DATA[:2000]
+        assert edge.session.loop.time() - began >= 1.0

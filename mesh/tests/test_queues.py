@@ -10,6 +10,7 @@ import pytest
 from meshfold.core import MailboxDescriptor, Schema, route
 from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.core.payloads.lazy import LazyPayloadSource
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.queues.messages import LeaseQuery
 from meshfold.mesh.telemetry.metrics import render
@@ -20,6 +21,12 @@ from working import LEASE_S, collect, worker
 JOBS = route("hub", "in", "jobs", schema=Schema.int())
 DONE = route("line", "out", "done", schema=Schema.int())
 POISON = route("line", "out", "poison", schema=Schema.int())
+
+
+@pytest.fixture(autouse=True)
+def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No consumer counts as silent, however busy the machine is."""
+    monkeypatch.setattr("meshfold.mesh.queues.queue_task.SILENT_NS", 600 * 10**9)
 
 
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
@@ -49,7 +56,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS, contract="at_least_once")
         event, rules = hub.graph.publish(JOBS, 1), MailboxDescriptor(8, "mpmc_unique", max_attempts=2)
-        queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"])
+        queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"], lease=LEASE_S)
         printer = queue.consumer()
         for _ in range(2):
             with pytest.raises(OSError), await printer.areceive():
@@ -117,3 +124,13 @@ async def test_the_commands_list_show_and_redrive(mesh: LocalMesh) -> None:
         )
         await meshfold_queue("redrive", "line/jobs", "--job", "other", code=1)
         assert json.loads(await meshfold_queue("redrive", "line/jobs", "--json"))["redriven"] == 1
+
+
+@pytest.mark.slow
+async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
+    scans = route("hub", "in", "scans", schema=Schema.bytes())
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(scans, contract="at_least_once")
+        hub.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))
+        job = await a.queue("scans", scans).consumer().areceive()
+        assert (await a.graph.payloads.aopen(job.event)).data == bytes(1_000_000)

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import shutil
 import time
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 from meshfold.consensus import Lease
 from meshfold.core import Graph, JoinInput, Schema, field, route, value
-from meshfold.core.errors import GrantDenied, WiringError
+from meshfold.core.errors import GrantDenied, TooLarge, WiringError
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.term import Term
+from voting import NAMES
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
 
@@ -200,3 +203,67 @@ async def test_a_trace_continues_through_work(
         (made,) = [one for one in a.session.runtime.recorder.kept() if one.event == totals[0].id]
         assert made.trace == cause.trace and made.parent in {one.span for one in spans}
         assert cause.time <= made.start <= time.time_ns()
+
+
+@pytest.mark.slow
+async def test_a_state_that_nobody_has_any_more_is_counted(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        first, second = [await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)]
+        totals, term = collect(hub, TOTALS), first.term("main")
+        hub.graph.publish(NUMBERS, 1)
+        await until(lambda: totals and second.tasks()[0].counters.get("read"))
+        journal = vars(term)["_journal"]
+        assert await a.session.durable.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
+        await first.close()
+        hub.graph.publish(NUMBERS, 2)
+        await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))
+        assert [one.value for one in totals] == [1, 1, 3]
+
+
+@pytest.mark.slow
+async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh: LocalMesh) -> None:
+    def grow(graph: Graph) -> None:
+        graph.pipe(NUMBERS).scan(lambda data, size: data + bytes(size), b"").map(len).into(TOTALS)
+
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        work, totals = a.singleton("big", state_bytes=1 << 20)(grow), collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 3_000_000)
+        await until(lambda: work.state == "failed")
+        with pytest.raises(TooLarge):
+            await work.ready()
+        for more in (1, 2):
+            await work.close()
+            work = a.singleton("big", lease=LEASE_S)(grow)
+            hub.graph.publish(NUMBERS, 1)
+            await until(lambda count=more: len(totals) > count)
+        assert [one.value for one in totals] == [3_000_000, 3_000_001, 3_000_002]
+
+
+@pytest.mark.slow
+async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
+    voters = {name: three.node(name) for name in NAMES}
+    source = route("line", "in", "numbers", schema=Schema.int())
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
+        a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
+        works = [
+            node.partitioned("totals", route=source, by=value, partitions=3)(
+                lambda graph: graph.pipe(source).window(9, aggregate=sum, partition_by=value).into(TOTALS)
+            )
+            for node in (a, b)
+        ]
+        b.share(source, contract="at_least_once")
+        totals = collect(b, TOTALS)
+        b.graph.publish_many(source, list(range(20)))
+        await until(lambda: len(totals) == 20 and all(work.running for work in works))
+        leader = await b.session.voter_client.ask("group_leader", {"group": "control"}, WAIT_S)
+        await voters[leader["leader"]].__aexit__(None, None, None)
+        await works[0].close()
+        b.graph.publish_many(source, list(range(20)))
+        await until(lambda: len(totals) >= 40)
+        assert sorted(one.value for one in totals[20:]) == list(range(0, 40, 2))

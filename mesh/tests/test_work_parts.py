@@ -122,8 +122,8 @@ def test_a_takeover_neither_raises_nor_repeats_an_alarm() -> None:
 def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order() -> None:
     rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"))
 
-    def old(graph: Graph) -> None:
-        graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
+    def old(graph: Graph) -> object:
+        return graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
 
     host, source = Host(singleton(old)), Graph()
     host.graph.task.take(rows, [source.publish(rows, [1, 2])])
