@@ -76,6 +76,8 @@ class Inlet:
         self._told: Callable[[], object] | None = None
         #: number of batches refused because too many were waiting
         self.refused = 0
+        #: if set, it is called instead of `go_on` when credit returns, so that its owner chooses the thread
+        self.on_room: Callable[[], object] | None = None
 
     def push(
         self,
@@ -249,4 +251,4 @@ class Inlet:
 def _go_on(held: weakref.ref[Inlet]) -> None:
     inlet = held()
     if inlet is not None:
-        inlet.go_on()
+        (inlet.on_room or inlet.go_on)()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -29,26 +31,30 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
         observer; nothing was written
     :raises StoreUnavailable: if it cannot be written; the previous checkpoint still exists
     """
-    rows = _states(graph)
+    rows = list(dump_operators(graph).items())
     store.put(("checkpoint", graph.name), msgspec.msgpack.encode((_VERSION, rows)))
     return len(rows)
 
 
-def dump_operators(graph: Kernel) -> bytes:
-    """Return the state of all operators, as of one moment. Raises `WiringError` as `save_checkpoint`."""
-    return msgspec.msgpack.encode((_VERSION, _states(graph)))
+def dump_operators(graph: Kernel, meanwhile: Callable[[], object] = int) -> dict[str, list[bytes]]:
+    """Return the state of all operators by name, as of one moment. Raises `WiringError` as `save_checkpoint`.
 
+    :param meanwhile: called once at that moment, when no thread can make an operator emit
+    """
+    once = functools.cache(meanwhile)
 
-def _states(graph: Kernel) -> list[tuple[str, list[bytes]]]:
-    rows = checkpoint_rows(graph, lambda number: [fold.save() for fold in folds_of(graph, number)])
-    rows = [(name, states) for name, states in rows if any(states)]
-    names = [name for name, _ in rows]
-    double = next((name for name in names if names.count(name) > 1), None)
-    if double is not None:
-        raise WiringError(
-            f"two operators are named {double}", fix="give each operator its own name", item=double
-        )
-    return rows
+    def functions(number: int) -> list[bytes]:
+        once()
+        return [fold.save() for fold in folds_of(graph, number)]
+
+    found: dict[str, list[bytes]] = {}
+    for name, states in checkpoint_rows(graph, functions):
+        if any(states) and found.setdefault(name, states) is not states:
+            raise WiringError(
+                f"two operators are named {name}", fix="give each operator its own name", item=name
+            )
+    once()
+    return found
 
 
 def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
@@ -60,19 +66,23 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
     :raises StoreDamaged: if the stored data is not a checkpoint
     """
     data = store.get(("checkpoint", graph.name))
-    return [] if data is None else load_operators(graph, data, str(store.path))
-
-
-def load_operators(graph: Kernel, data: bytes, path: str = "") -> list[str]:
-    """Restore what `dump_operators` returned, read from `path`. Returns and raises as `restore_checkpoint`."""
+    if data is None:
+        return []
     try:
         version, rows = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[str, list[bytes]]]])
     except msgspec.MsgspecError:
         version, rows = 0, []
     if version != _VERSION:
-        raise StoreDamaged("the stored data is not a checkpoint", fix="start without it", path=path, offset=0)
+        raise StoreDamaged(
+            "the stored data is not a checkpoint", fix="start without it", path=str(store.path), offset=0
+        )
+    return load_operators(graph, dict(rows))
+
+
+def load_operators(graph: Kernel, saved: Mapping[str, list[bytes]]) -> list[str]:
+    """Restore what `dump_operators` returned. Returns and raises `WiringError` as `restore_checkpoint`."""
     installed = {info.name: info.id for info in operators(graph)}
-    for name, states in rows:
+    for name, states in saved.items():
         if name in installed:
             restore_operator(graph, installed[name], states)
-    return [name for name, _ in rows if name not in installed]
+    return [name for name in saved if name not in installed]

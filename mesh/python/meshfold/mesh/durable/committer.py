@@ -1,7 +1,7 @@
 """`Committer`: writes what all durable bridges of a node have for the disk, in one transaction at a time.
 
 For `effectively_once` a transaction has a cut of the graph: the positions of the readers, the state of the operators, and all output
-up to there. A cut is taken while no reader is in the middle of a batch.
+up to there. A position can be in the middle of a batch.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import Final, Protocol
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
-from meshfold.core.operators.checkpoint import dump_operators, load_operators
 from meshfold.mesh.durable.local_store import LocalStore, Row
+from meshfold.mesh.durable.operator_states import OperatorStates
 from meshfold.mesh.durable.outbox import Outbox
 from meshfold.mesh.runtime.runtime import Runtime
 
@@ -35,8 +35,13 @@ class Output(Protocol):
     #: rows that are not on the disk yet
     staged: list[Row]
 
-    def stage(self) -> bool:
-        """Seal waiting events into `staged`. Return False if that is not possible now."""
+    @property
+    def pending(self) -> int:
+        """The number of events that wait to be sealed."""
+        ...
+
+    def stage(self, events: int) -> bool:
+        """Seal so many waiting events into `staged`. Return False if that is not possible now."""
         ...
 
 
@@ -65,6 +70,7 @@ class Committer:
         self.inputs: list[Input] = []
         self._wake = asyncio.Event()
         self._committing = asyncio.Lock()
+        self._states = OperatorStates(runtime.graph)
         self._restored = False
         #: whether a bridge was closed between two cuts; only a restart returns to the last one
         self._torn = False
@@ -92,6 +98,7 @@ class Committer:
 
     async def remove_input(self, one: Input) -> None:
         """Commit the last position of an input that has stopped."""
+        self.delivered(1)
         await self.commit()
         self.inputs.remove(one)
         self._torn |= one.busy
@@ -110,15 +117,25 @@ class Committer:
         :raises WiringError: if a state does not fit its operator, or cannot be saved
         """
         async with self._committing:
-            graph = self._runtime.graph
             if not self._restored and (saved := await self.store.note(STATE_KEY)) is not None:
-                for name in load_operators(graph, saved):
-                    what = (
-                        f"the saved state of {name} was dropped: install operators before reading their input"
-                    )
-                    self._runtime.problems.report(f"operator {name}", what)
+                self._dropped(self._states.load(saved), "install operators before reading their input")
             self._restored = True
-            dump_operators(graph)
+            self._states.dump()
+
+    async def attach(self, network: str, *, restore: bool) -> None:
+        """Make the actors of a network part of the cuts. See `OperatorStates.attach`."""
+        await self.restore()
+        self._dropped(self._states.attach(network, restore=restore), "its network no longer has it here")
+
+    async def detach(self, network: str) -> None:
+        """Write a cut with the actors of a network, and keep their states in later cuts. It is repeated if it has to wait."""
+        self._states.detach(network)
+        self.delivered(1)
+        await self.commit()
+
+    def _dropped(self, names: list[str], why: str) -> None:
+        for name in names:
+            self._runtime.problems.report(f"operator {name}", f"the saved state of {name} was dropped: {why}")
 
     async def _run(self) -> None:
         while True:
@@ -155,13 +172,16 @@ class Committer:
             self._uncommitted,
         )
         notes: dict[str, bytes] = {}
+        due: dict[Output, int] = {}
         if cut and self._restored and (events or any(one.in_cut for one in self.outputs)):
-            # First, because it waits for a turn that another thread runs, and so for its output.
-            notes[STATE_KEY] = dump_operators(self._runtime.graph)
+            # What other threads emit after this moment belongs to the next cut.
+            notes[STATE_KEY] = self._states.dump(
+                lambda: due.update((one, one.pending) for one in self.outputs)
+            )
             notes |= self._last_notes
             for one in inputs:
                 notes |= one.notes()
-        waiting = [one for one in self.outputs if not one.stage()]
+        waiting = [one for one in self.outputs if not one.stage(due.get(one, one.pending))]
         cut = cut and not any(one.in_cut for one in waiting)
         taken = {one: list(one.staged) for one in self.outputs if one.staged and (cut or not one.in_cut)}
         if not cut:

@@ -16,6 +16,7 @@ from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.incoming import DurableRead
 from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.messages import Anchor
 from meshfold.mesh.durable.options import ReadOptions
 from meshfold.mesh.durable.position import Position
 from meshfold.mesh.runtime.runtime import Runtime
@@ -45,6 +46,8 @@ class HistoryRead(DurableRead):
         self._key = f"reader/{route.address}/{options.name}"
         self._in_cut = options.contract == "effectively_once"
         self.busy = False
+        #: the batch that is being delivered, with the anchor and the number of frames before it
+        self._partial: tuple[StoredBatch, Anchor, int] | None = None
         #: `since`, until that event was found
         self._seeking = options.since if options.since == "last" or isinstance(options.since, int) else None
         #: whether an earlier run may have delivered the next events; it ends when this one has caught up
@@ -123,13 +126,16 @@ class HistoryRead(DurableRead):
                 self._working()
             if self._in_cut:
                 await self._committer.may_read.wait()
+            anchor = follower.position.anchor
             batch = await follower.poll()
             if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                # A cut must not wait for the end of a batch: the credit for it may depend on another input, or on output.
+                self._partial = (batch, anchor, self._frames) if self._in_cut else None
                 await self._take(batch)
 
     async def _take(self, batch: StoredBatch) -> None:
         # It stays set after an error, so that no position behind this batch is saved.
-        self.busy = True
+        self.busy = self._partial is None
         taints = [Taint.DELIVERY_DUPLICATED] if self._redelivers else []
         if batch.missed:
             self._drop(batch, await self._why_missing(batch), batch.missed)
@@ -137,7 +143,7 @@ class HistoryRead(DurableRead):
             self._drop(batch, "link_loss", -batch.count)
             taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
         await self._deliver(batch, batch.seen, taints)
-        self.busy = False
+        self.busy, self._partial = False, None
         if self._in_cut:
             self._committer.delivered(batch.count)
         elif self.options.name is not None and self._unsaved is None:
@@ -155,7 +161,12 @@ class HistoryRead(DurableRead):
         if self._follower is None or self._seeking is not None:
             return {}
         exact = (self._in_cut or final) and not self._redelivers
-        return {self._key: (_EXACT if exact else _BEHIND) + self._follower.position.encode()}
+        position = self._follower.position
+        if self._partial is not None:
+            batch, anchor, frames = self._partial
+            if left := self._inlet.held if self._frames > frames else batch.count - batch.seen:
+                position = position.before(anchor, batch.source, batch.last_seq - left + 1, batch.last_seq)
+        return {self._key: (_EXACT if exact else _BEHIND) + position.encode()}
 
     def committed(self, notes: dict[str, bytes]) -> None:
         """Note that a position is on the disk."""

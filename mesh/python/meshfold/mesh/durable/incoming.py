@@ -52,7 +52,8 @@ class DurableRead(Bridge):
         self._follower: Follower | None = None
         self._inlet = runtime.graph.links.inlet(route, name="bridge")
         self._credit = asyncio.Event()
-        self._inlet.on_credit(self._on_credit)
+        # Only the node's loop delivers, so that a cut knows how far a batch has come.
+        self._inlet.on_room = self._on_credit
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
         self._accounts: dict[tuple[bytes, bytes], _Account] = {}
         self._delivered = self._frames = 0
@@ -155,6 +156,7 @@ class DurableRead(Bridge):
         while taken.held and self._inlet.held:
             await self._credit.wait()
             self._credit.clear()
+            self._inlet.go_on()
         account.delivered, account.pending = account.delivered + count, 0
         self.rate.note(self._runtime.clock.mono_ns(), count, None)
 

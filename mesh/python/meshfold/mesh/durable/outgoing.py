@@ -177,9 +177,14 @@ class DurableShare(Bridge):
             what = f"{self.route.text} has a newer writer than {token}"
             raise Fenced(what, name=token.election, token=token.number, highest=state.token)
 
-    def stage(self) -> bool:
-        """Seal waiting events into `staged`. Return False if that is not possible now."""
-        left, disk_fails = self._tap.pending, self._committer.error is not None
+    @property
+    def pending(self) -> int:
+        """The number of events that wait to be sealed."""
+        return self._tap.pending
+
+    def stage(self, events: int) -> bool:
+        """Seal so many waiting events into `staged`. Return False if that is not possible now."""
+        left, disk_fails = events, self._committer.error is not None
         if not left:
             return True
         # A cut needs all output up to it, and its rows leave the outbox only after it. So it may exceed the outbox's size.
@@ -193,7 +198,7 @@ class DurableShare(Bridge):
         while left > 0 and (self.in_cut or (len(self.staged) < STAGED_MAX and not self.outbox.is_full)):
             if (stamp := self._log.stamp(self.route)) is None:
                 return False
-            if (batch := self._tap.drain(FRAME_EVENTS_MAX, FRAME_BYTES_MAX)) is None:
+            if (batch := self._tap.drain(min(left, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)) is None:
                 break
             left, self._sealed_seq = left - batch.count, batch.last_seq
             try:

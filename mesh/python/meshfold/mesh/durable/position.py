@@ -71,6 +71,17 @@ class Position(msgspec.Struct, array_like=True):
             del self.sources[next(iter(self.sources))]
         return seen
 
+    def before(self, anchor: Anchor, source: bytes, first: int, last: int) -> Position:
+        """Return a copy that continues at an earlier entry, and lacks these numbers of a source."""
+        seen = self.sources[source]
+        parts = (
+            part
+            for low, high in seen.ranges
+            for part in ((low, min(high, first - 1)), (max(low, last + 1), high))
+        )
+        rest = Seen([(low, high) for low, high in parts if low <= high], seen.entry_seq)
+        return Position(anchor, self.since_ns, {**self.sources, source: rest})
+
     def merge(self, other: Position) -> None:
         """Add the event numbers of another position."""
         for source, theirs in other.sources.items():

@@ -39,7 +39,7 @@ class DurableRoutes:
         self._runtime = runtime
         self._bridges = bridges
         self.log = log
-        self._committer = Committer(runtime, LocalStore(runtime.store.restart_state.folder / FILE))
+        self.committer = Committer(runtime, LocalStore(runtime.store.restart_state.folder / FILE))
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
         handlers.answers("durable_acknowledge", self._acknowledge)
@@ -70,7 +70,7 @@ class DurableRoutes:
         # Readers of an earlier bridge do not ask again.
         is_first, beside = route.address not in self._bridges.outgoing, live(LIVE_FLOW)
         beside.on_demand = is_first
-        bridge = DurableShare(self._runtime, self.log, self._committer, route, options, policy, beside)
+        bridge = DurableShare(self._runtime, self.log, self.committer, route, options, policy, beside)
         self._shares[route.address] = bridge
         return bridge
 
@@ -90,7 +90,7 @@ class DurableRoutes:
         bridge = self._bridges.stored[route.address] = self._reads[route.address] = (
             LatestRead(runtime, self.log, route, options)
             if options.contract == "latest"
-            else HistoryRead(runtime, self.log, self._committer, route, options)
+            else HistoryRead(runtime, self.log, self.committer, route, options)
         )
         bridge.start()
         return bridge
@@ -116,7 +116,7 @@ class DurableRoutes:
         """Close the readers, then store what they caused, then close the file."""
         for bridges in (self._reads, self._shares):
             await asyncio.gather(*(bridge.close() for bridge in bridges.values()))
-        await self._committer.close()
+        await self.committer.close()
 
 
 def _in_use(route: Route[Any], how: str) -> WiringError:

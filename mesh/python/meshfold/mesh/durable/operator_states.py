@@ -1,0 +1,70 @@
+"""`OperatorStates`: the states of operators that belong in a cut.
+
+Most operators are installed before the first reader, and stay. A network of actors comes and goes while its node runs. Its states
+stay in every cut while it is not installed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from meshfold.core import Graph
+from meshfold.core.errors import StoreDamaged
+from meshfold.core.operators.checkpoint import dump_operators, load_operators
+
+__all__ = ("OperatorStates",)
+
+_VERSION: Final = 1
+
+
+class OperatorStates:
+    """Saves and restores the operators of one graph. Those of a network are named `network/actor`."""
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph = graph
+        #: the states of each network; None while it runs
+        self._networks: dict[str, dict[str, list[bytes]] | None] = {}
+
+    def dump(self, meanwhile: Callable[[], object] = int) -> bytes:
+        """Return all states as of one moment. Takes and raises what `dump_operators` does."""
+        own: dict[str, list[bytes]] = {}
+        networks = {network: dict(kept or {}) for network, kept in self._networks.items()}
+        for name, states in dump_operators(self._graph, meanwhile).items():
+            network = name.partition("/")[0]
+            if self._networks.get(network) is None:
+                networks.get(network, own)[name] = states
+        return msgspec.msgpack.encode((_VERSION, own, networks))
+
+    def load(self, data: bytes) -> list[str]:
+        """Restore the operators outside of networks. Return the names of those that are not installed.
+
+        :raises WiringError: if a state does not fit its operator
+        :raises StoreDamaged: if `dump` did not write the data
+        """
+        form = tuple[int, dict[str, list[bytes]], dict[str, dict[str, list[bytes]]]]
+        try:
+            version, own, networks = msgspec.msgpack.decode(data, type=form)
+        except msgspec.MsgspecError:
+            version, own, networks = 0, {}, {}
+        if version != _VERSION:
+            raise StoreDamaged(
+                "the saved states of the operators cannot be read", path="durable.db", offset=0
+            )
+        self._networks.update(networks)
+        return load_operators(self._graph, own)
+
+    def attach(self, network: str, *, restore: bool) -> list[str]:
+        """Save the installed actors of a network from now on. Returns and raises as `load`.
+
+        :param restore: first give them the states that were kept
+        """
+        missing = load_operators(self._graph, self._networks.get(network) or {}) if restore else []
+        self._networks[network] = None
+        return missing
+
+    def detach(self, network: str) -> None:
+        """Keep the present states of a network, because its actors are about to be removed."""
+        states = dump_operators(self._graph).items()
+        self._networks[network] = {name: state for name, state in states if name.startswith(f"{network}/")}
