@@ -28,6 +28,7 @@ NEEDS_MESH = {
     "19_write_on_another_node",
     "20_takeover",
     "29_dashboard",
+    "25_network_on_two_nodes",
 }
 NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))

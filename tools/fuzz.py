@@ -18,11 +18,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(ROOT / "security" / "tests"), str(ROOT / "core" / "tests")]
+sys.path[:0] = [str(ROOT / "security" / "tests"), str(ROOT / "core" / "tests"), str(ROOT / "mesh" / "tests")]
 
 from core_fuzz_targets import CORE_TARGETS
 from fuzz_targets import TARGETS as SECURITY_TARGETS
 from fuzz_targets import Target
+from network_fuzz_targets import NETWORK_TARGETS
 from store_fuzz_targets import STORE_TARGETS
 
 QUICK_S = 15.0
@@ -31,7 +32,7 @@ CORPUS_MAX = 512
 INPUT_BYTES_MAX = 64 * 1024
 
 
-LOCAL_TARGETS = {**CORE_TARGETS, **STORE_TARGETS}
+LOCAL_TARGETS = {**CORE_TARGETS, **STORE_TARGETS, **NETWORK_TARGETS}
 
 
 def _local(name: str) -> Callable[[], Target]:

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from meshfold.mesh.bridge import Bridge
     from meshfold.mesh.context import Context
     from meshfold.mesh.node import Member, Node, WriteAnswer
+    from meshfold.mesh.node.placement import NodePlacement
     from meshfold.mesh.queues.consumer import QueueConsumer
     from meshfold.mesh.queues.job import Job
     from meshfold.mesh.queues.settlements import Settlement
@@ -32,6 +33,7 @@ __all__ = (
     "MeshError",
     "MeshJoinPlan",
     "Node",
+    "NodePlacement",
     "QueueConsumer",
     "QueueSnapshot",
     "Reply",
@@ -54,6 +56,7 @@ _HOMES = {
     "Node": "meshfold.mesh.node",
     "QueueConsumer": "meshfold.mesh.queues.consumer",
     "QueueSnapshot": "meshfold.mesh.queues.snapshot",
+    "NodePlacement": "meshfold.mesh.node.placement",
     "Reply": "meshfold.mesh.reply",
     "Settlement": "meshfold.mesh.queues.settlements",
     "TaskStatus": "meshfold.mesh.work.work",

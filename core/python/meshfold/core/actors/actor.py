@@ -87,6 +87,8 @@ class Actor:
     wait: Wait = "any"
     #: Where its ticks run, unless `Network.add` says otherwise.
     runs: Run = "inline"
+    #: Inputs that it works without, so that `Network.check` does not warn about them.
+    optional_inputs: tuple[str, ...] = ()
     #: Taints that all its results get, such as DET_EXTERNAL_LOOKUP.
     taints: tuple[str, ...] = ()
     #: What the network may do outside the graph. None: nothing.

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from meshfold.core.errors import EffectDenied, WiringError
 
-__all__ = ("Effects", "UncheckedEffects", "split_address", "split_url")
+__all__ = ("Effects", "split_address", "split_url")
 
 _PORTS: Final = {"http": 80, "https": 443}
 _PORT_MAX: Final = 65_535
@@ -95,16 +95,6 @@ class Effects:
     def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
         if not {(host, port), (host, None)} & set(map(split_address, allowed)):
             raise _denied(effect, f"{host}:{port}")
-
-
-class UncheckedEffects(Effects):
-    """Allows all files and addresses. It is for networks that are only checked, drawn or saved, and never started."""
-
-    def __init__(self) -> None:
-        super().__init__(files=[os.sep])
-
-    def _check(self, effect: str, allowed: Sequence[str], host: str, port: int) -> None:
-        pass
 
 
 def split_url(url: str) -> tuple[str, int]:

@@ -162,7 +162,7 @@ class Network(Closing):
         :param store: as for `Network`, like `effects` and `placement`
         :raises WiringError: if the file cannot be read, has more than 64 MiB or 64 levels, or has an unknown version, key or name
         :raises SchemaMismatch, EncodeError: if the types of a connection differ, or an initial event does not fit
-        :raises EffectDenied, PackRefused: if a template needs an effect that is not allowed, or its pack cannot be used
+        :raises PackRefused: if the pack of a template cannot be used
         """
         from meshfold.core.actors.files.document import read_network
         from meshfold.core.actors.files.syntax import read_file, syntax_of
@@ -279,7 +279,7 @@ class Network(Closing):
         self._declare(Design.parameter, name, settings)
 
     def group(self, name: str, actors: Iterable[str]) -> None:
-        """Put actors into a box in diagrams. A group without actors is removed.
+        """Give actors a common colour and label in diagrams. A group without actors is removed.
 
         :raises WiringError: if there is no such actor
         """

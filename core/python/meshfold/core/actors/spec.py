@@ -132,7 +132,7 @@ class Placement(Protocol):
         """Return whether an actor that was added with this `on` runs here."""
         ...
 
-    def check(self, graph: Graph, crossings: Sequence[Crossing], stored: bool) -> None:
+    def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
         """Raise if a network with these crossings cannot run. Changes nothing.
 
         :param stored: whether the network has a store

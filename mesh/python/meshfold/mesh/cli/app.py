@@ -18,8 +18,10 @@ from meshfold.mesh.cli import (
     keys,
     leader,
     members,
+    networks,
     new,
     nodes,
+    packs,
     query,
     queues,
     recover,
@@ -70,6 +72,8 @@ app.add_typer(queues.app, name="queue")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")
 app.add_typer(voter_commands.app, name="voter")
+app.add_typer(networks.app, name="network")
+app.add_typer(packs.app, name="pack")
 app.add_typer(members.app)
 app.add_typer(members.node_app, name="node")
 app.command()(completion)

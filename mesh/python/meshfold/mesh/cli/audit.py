@@ -32,19 +32,23 @@ def _checked(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def _from_file(path: Path) -> dict[str, Any]:
-    """Read and verify a log on disk. The identity of its node is in the same folder."""
+    """Read and verify a log on disk. The identity of its node, or the key of a folder of packs, is beside it."""
     from meshfold.security import Identity
 
     try:
         lines = [line.decode() for line in path.read_bytes().split(b"\n") if line]
-        identity = Identity.parse((path.parent / "identity").read_bytes())
+        if (path.parent / "audit.pub").exists():
+            name, key = "packs", (path.parent / "audit.pub").read_bytes()
+        else:
+            identity = Identity.parse((path.parent / "identity").read_bytes())
+            name, key = identity.name, identity.node_pub
     except (OSError, UnicodeDecodeError, MeshfoldError) as error:
         raise ConfigError(
             f"cannot read {path}: {error}", fix="name an audit.log in the folder of its node", item=str(path)
         ) from None
     first = path.name == "audit.log" and not path.with_name("audit.log.1").exists()
     document = {"lines": lines, "first": first, "holds": True, "broken": ""}
-    return _checked(document | {"node": identity.name, "node_pub": identity.node_pub.hex()})
+    return _checked(document | {"node": name, "node_pub": key.hex()})
 
 
 @on_mesh

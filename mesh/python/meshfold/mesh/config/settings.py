@@ -18,7 +18,15 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.files import read_named_text
 
-__all__ = ("FILE_NAME", "NodeSettings", "Settings", "json_schema", "load_settings")
+__all__ = (
+    "FILE_NAME",
+    "NodeSettings",
+    "PackSettings",
+    "Settings",
+    "json_schema",
+    "load_pack_settings",
+    "load_settings",
+)
 
 FILE_NAME: Final = "meshfold.toml"
 FILE_BYTES_MAX: Final = 1024 * 1024
@@ -55,10 +63,20 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     log_format: str = "text"
 
 
+class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The table `[packs]`."""
+
+    #: public keys of the authors whose packs may be loaded and used
+    trust: list[str] = msgspec.field(default_factory=list)
+    #: folder of the loaded packs; none: `meshfold/packs` in the user's data folder
+    dir: str | None = None
+
+
 class Settings(msgspec.Struct, forbid_unknown_fields=True):
     """The whole file."""
 
     node: NodeSettings = msgspec.field(default_factory=NodeSettings)
+    packs: PackSettings = msgspec.field(default_factory=PackSettings)
 
 
 #: The setting of each variable. Variables with secrets are no settings; they are read where they are used.
@@ -97,6 +115,8 @@ _OTHER: Final = frozenset(
         "MESHFOLD_INVITE_NATS",
         "MESHFOLD_CONFIG",
         "MESHFOLD_PASSPHRASE_FILE",
+        "MESHFOLD_PACKS_DIR",
+        "MESHFOLD_PACKS_TRUST",
     }
 )
 _FOREIGN: Final = re.compile(r"MESHFOLD_(TEST|BENCH|JAEGER|NATS_CHART|SERVICE|PORT)")
@@ -121,9 +141,7 @@ def load_settings(
     :raises ConfigError: naming file and line, variable or option, and what to write instead
     """
     environ = os.environ if environ is None else environ
-    chosen = path or (Path(environ["MESHFOLD_CONFIG"]) if environ.get("MESHFOLD_CONFIG") else None)
-    if chosen is None and Path(FILE_NAME).exists():
-        chosen = Path(FILE_NAME)
+    chosen = path or _default_file(environ)
     found = _read(chosen) if chosen is not None else {}
     node = dict(found.get("node", {})) if isinstance(found.get("node", {}), dict) else found["node"]
     if chosen is not None:
@@ -135,6 +153,20 @@ def load_settings(
     settings = _convert({"node": node}, None).node
     _check(settings)
     return settings
+
+
+def load_pack_settings(path: Path | None = None) -> PackSettings:
+    """Read the settings of packs. The file is found, and errors are raised, as in `load_settings`."""
+    chosen = path or _default_file(os.environ)
+    found = PackSettings() if chosen is None else _convert(_read(chosen), chosen).packs
+    trust = os.environ.get("MESHFOLD_PACKS_TRUST", "").replace(",", " ").split()
+    return PackSettings(trust=trust or found.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or found.dir)
+
+
+def _default_file(environ: Mapping[str, str]) -> Path | None:
+    if environ.get("MESHFOLD_CONFIG"):
+        return Path(environ["MESHFOLD_CONFIG"])
+    return Path(FILE_NAME) if Path(FILE_NAME).exists() else None
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, str]:
@@ -184,12 +216,11 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
         text = str(error)
         unknown = re.search(r"unknown field `([^`]*)`", text)
         if unknown:
-            known = [
-                field.name for field in msgspec.structs.fields(NodeSettings if "$.node" in text else Settings)
-            ]
+            table = NodeSettings if "$.node" in text else PackSettings if "$.packs" in text else Settings
+            known = [field.name for field in msgspec.structs.fields(table)]
             what, fix, key = f"unknown key {unknown[1]!r}", _nearest(unknown[1], known), unknown[1]
         else:
-            where = re.search(r"`\$\.(?:node\.)?(\w+)", text)
+            where = re.search(r"`\$\.(?:node\.|packs\.)?(\w+)", text)
             key = where[1] if where else "node"
             what, fix = f"{key}: {text.partition(' - at')[0]}", "`meshfold schema` shows what goes where"
         place = f"{path}:{_line_of(path, key)}: " if path is not None else ""

@@ -36,6 +36,7 @@ class ReadFile(Actor):
     failure if that is not connected. If only `stream` is connected, all files go there.
     """
 
+    optional_inputs = ("trigger", "path")
     trigger = In[Any](port_type("trigger", "pulse"))
     path = In[str](port_type("path", "text"))
     out = Out[bytes](port_type("out", "bytes"))

@@ -48,6 +48,7 @@ class HttpRequest(Actor):
     as `idempotency-key`. A body that arrives is JSON if its content type says so, or a text, or else `{base64}`.
     """
 
+    optional_inputs = ("headers",)
     body = In[Any](port_type("body", "value or bytes"))
     headers = In[Any](port_type("headers", "object"))
     out = Out[Any](port_type("out", "object"))
@@ -188,6 +189,7 @@ class HttpReply(Actor):
     follows from the body. `sent` is false if the request no longer waits. A second answer is a failure.
     """
 
+    optional_inputs = ("body", "status", "headers")
     request = In[Any](port_type("request", "object"))
     body = In[Any](port_type("body", "value or bytes"))
     status = In[int](port_type("status", "int"))

@@ -69,6 +69,8 @@ class _Template(NativeActor):
             self._compile()
         except (ValueError, TypeError, RecursionError) as error:
             raise WiringError(str(error), fix="use values of JSON", item="parameters") from None
+        if self._program.wait == "any":
+            self.optional_inputs = tuple(self._inputs)[0 if self._program.unwired else 1 :]
         self.wait, self.cuts_cycles = self._program.wait, self._program.window is not None
         capacity = self._program.window or CAPACITY_EVENTS
         return {

@@ -22,7 +22,7 @@ def warnings(topology: Topology) -> Iterator[str]:
         if len(members) > 1 and wired.isdisjoint(f"{name}.{own}" for own in member.ports):
             yield f"{name} is connected to nothing"
         else:
-            ports = (f"{name}.{own}" for own in member.inputs)
+            ports = (f"{name}.{own}" for own in member.inputs if own not in member.actor.optional_inputs)
             yield from (f"nothing is connected to {port}" for port in ports if port not in wired)
         state = member.memory.state
         for field in () if state is None else dataclasses.fields(state):

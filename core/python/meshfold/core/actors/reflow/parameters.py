@@ -139,8 +139,7 @@ def _convert(settings: Settings) -> Parameters:
     if do == "set":
         found["value"] = settings.get("field_value value")
     if do == "template":
-        parts = settings.get("template", str, "${value}").split("${value}")
-        found["template"] = "{value}".join(part.replace("{", "{{").replace("}", "}}") for part in parts)
+        found["template"] = settings.get("template", str, "${value}").replace("${value}", "{value}")
     return found
 
 

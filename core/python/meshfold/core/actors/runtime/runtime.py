@@ -165,7 +165,9 @@ class Runtime:
     def _check(self, topology: Topology, members: dict[str, Member]) -> None:
         topology.schemas()
         if self._placement is not None:
-            self._placement.check(self._graph, self._crossings(topology), self.store is not None)
+            self._placement.check(
+                self._graph, self._host.network, self._crossings(topology), self.store is not None
+            )
         network = self._host.network
         for link in topology.connections.values():
             if link.durable and self.store is None and actor_of(link.sink) in members:
@@ -202,7 +204,7 @@ class Runtime:
         if placement is not None:
             placement.prepare(self._crossings(topology))
         _halt(leaving, timeout)
-        if placement is not None and last:
+        if placement is not None and not members:
             # A timer must not emit after the states were saved.
             for actor in leaving:
                 if actor.worker is None:
@@ -217,7 +219,7 @@ class Runtime:
             self._host.streams.change(topology, members)
 
         between_turns(self._graph, exchange)
-        if placement is not None:
+        if placement is not None and members:
             placement.restore()
         new = [self.actors[name] for name in coming]
         for actor in new:

@@ -1,0 +1,119 @@
+"""Importing graphs of reflow. `reflow_kiln.json` was exported by reflow 0.2.9."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from meshfold.core.actors import Network, actor, templates
+from meshfold.core.actors.reflow.components import COMPONENTS
+from meshfold.core.errors import WiringError
+from reflow_exports import CASES, KILN, export, single
+
+
+def outputs(net: Network, *ports: str) -> list[list[Any]]:
+    with net:
+        streams = [net.graph.stream(net.route(port)) for port in ports]
+        net.start()
+        assert net.drain(60)
+        assert [event.error for event in net.events(0) if event.kind == "failed"] == []
+        return [[event.value for event in stream.blocking(0)] for stream in streams]
+
+
+def test_r32_an_export_of_20_actors_runs_after_import(tmp_path: Path) -> None:
+    net = Network.from_reflow(KILN)
+    assert len(json.loads(KILN)["processes"]) == 20
+    assert {
+        "wait: tpl_delay is now delay(seconds=0.005)",
+        "armed: tpl_gate is now gate(paired=true)",
+        "hot: the port true-out is now yes",
+        "shift: without effect, and kept in the properties: x, y",
+    } <= set(net.import_report)
+    assert (
+        net.describe().groups == {"conversion": ("scale", "shift", "tidy")}
+        and net.properties["name"] == "kiln"
+    )
+    net.save(tmp_path / "kiln.toml")
+    for one in (net, Network.load(tmp_path / "kiln.toml")):
+        fahrenheit, load, burner, faulty = outputs(one, "fahrenheit", "load", "burner", "faulty")
+        assert (fahrenheit, load, burner[-1]) == ([113.9], [0.5], "off")
+        assert faulty == [{"value": {"celsius": -273}, "index": 0}]
+
+
+def test_r42_every_template_has_its_component_and_a_case() -> None:
+    assert sorted(one.template for one in COMPONENTS.values()) == sorted(info.name for info in templates())
+    assert {case[0] for case in CASES} == set(COMPONENTS)
+
+
+@pytest.mark.parametrize("case", CASES, ids=[case[0] for case in CASES])
+def test_r32_a_component_keeps_its_meaning(case: Any) -> None:
+    net = Network.from_reflow(single(*case[:4]))
+    assert not [change for change in net.import_report if "without effect" in change]
+    if case[4] is not None:
+        assert outputs(net, "result") == [case[4]]
+
+
+@pytest.mark.parametrize(
+    ("tag", "data", "value"),
+    [
+        ("Integer", 2**62, 2**62),
+        ("Float", 1, 1.0),
+        ("String", "a", "a"),
+        ("Boolean", False, False),
+        ("Bytes", [0, 255], b"\0\xff"),
+        ("Array", [1, "a"], [1, "a"]),
+        ("Object", {"type": "Flow"}, {"type": "Flow"}),
+        ("Flow", None, True),
+        ("Error", "no", "no"),
+    ],
+)
+def test_r16_tagged_values_become_plain_values(tag: str, data: Any, value: Any) -> None:
+    net = Network.from_reflow(single("passthrough", {}, {"input": {"type": tag, "data": data}}, "output"))
+    assert repr(outputs(net, "result")) == repr([[value]])
+
+
+def test_r32_what_has_no_equivalent_is_listed_or_becomes_a_placeholder(tmp_path: Path) -> None:
+    script = {"dataOperations": [{"operations": [{"type": "filter", "filterExpression": "item.a > 1"}]}]}
+    processes = {"a": ("tpl_audio_gain", {}), "b": ("tpl_data_operations", script), "c": ("tpl_map", {})}
+    text = export(processes, [("a stream", "b data"), ("c error", "a stream")], {"a stream": 1})
+    with pytest.raises(WiringError, match=r"3 parts.*tpl_audio_gain.*JavaScript \(filterExpression.*c.error"):
+        Network.from_reflow(text)
+    net = Network.from_reflow(text, partial=True)
+    assert sum(change.startswith("not imported") for change in net.import_report) == 3
+    net.save(tmp_path / "partial.json")
+    with Network.load(tmp_path / "partial.json") as loaded:
+        loaded.start()
+        assert "tpl_audio_gain" in next(event.error for event in loaded.events(60) if event.kind == "failed")
+
+
+@actor
+def half(number: int) -> int:
+    return number // 2
+
+
+def test_r32_own_actors_cycles_names_and_case() -> None:
+    more = ("tpl_if_branch", {"condition_type": "greater_than", "value": 1})
+    given: Any = (
+        {"g/n": ("mine", {}), "g.n": more},
+        [("g/n OUT", "g.n Data"), ("g.n true-out", "g/n number")],
+        {"g/n number": 16},
+    )
+    net = Network.from_reflow(export(*given), actors={"mine": half})
+    assert any("closes a cycle" in change for change in net.import_report)
+    assert outputs(net, "g_n.out", "g_n_2.no") == [[8, 4, 2, 1], [1]]
+    with pytest.raises(WiringError, match="Data"):
+        Network.from_reflow(export(*given, caseSensitive=True), actors={"mine": half})
+
+
+def test_r32_values_of_different_types_can_meet_at_one_port() -> None:
+    processes = {
+        "a": ("tpl_split", {}),
+        "b": ("tpl_regex_matcher", {"pattern": "x"}),
+        "c": ("tpl_passthrough", {}),
+    }
+    text = export(
+        processes, [("a count", "c input"), ("b matched", "c input")], {"a input": [7, 8], "b input": "x"}
+    )
+    assert sorted(map(repr, *outputs(Network.from_reflow(text), "c.out"))) == ["2", "True"]

@@ -1,0 +1,82 @@
+"""Loads and checks network files for the commands. Only `--actors` and packs bring code, never the file."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from pathlib import Path
+from typing import Any
+
+from meshfold.core import Graph
+from meshfold.core.actors import Actor, FunctionActor, Network, templates
+from meshfold.core.actors.files.document import read_network
+from meshfold.core.actors.files.loader import Loader
+from meshfold.core.actors.files.placeholder import PLACEHOLDER
+from meshfold.core.actors.files.syntax import read_file, syntax_of
+from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.mesh.packs import Packs
+
+__all__ = ("actors_of", "load", "review")
+
+
+def actors_of(modules: list[str] | None) -> dict[str, Any]:
+    """Import files or modules, and return their actors by name.
+
+    :raises ConfigError: if one cannot be imported, or has no actor
+    """
+    found: dict[str, Any] = {}
+    for given in modules or ():
+        folder, name = (Path(given).parent, Path(given).stem) if given.endswith(".py") else (Path(), given)
+        # On the path, so that worker processes find it, too.
+        sys.path.insert(0, str(folder.absolute()))
+        try:
+            module = importlib.import_module(name)
+        except Exception as error:
+            raise ConfigError(f"cannot import {given}: {error!r}", item="--actors") from error
+        own = {key: value for key, value in vars(module).items() if _is_actor(value)}
+        if not own:
+            raise ConfigError(f"{module!r} has no Actor class or @actor function", item="--actors")
+        found |= own
+    return found
+
+
+def _is_actor(value: object) -> bool:
+    return isinstance(value, FunctionActor) or (
+        isinstance(value, type) and issubclass(value, Actor) and value is not Actor
+    )
+
+
+def load(file: Path, modules: list[str] | None, **options: Any) -> Network:
+    """Load a network with the actors of some modules. Takes the options of `Network.load`."""
+    return Network.load(file, actors=actors_of(modules), **options)
+
+
+def review(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:
+    """Return all errors of a file. If it has none, also its warnings and the effects that it needs.
+
+    :raises WiringError: if it is not a network file
+    """
+    spec = read_network(read_file(file), syntax_of(file), str(file))
+    errors: list[MeshfoldError] = []
+    with Graph() as graph:
+
+        def empty(name: str) -> Network:
+            return Network(graph, name)
+
+        net = empty(spec.name)
+        Loader(empty, actors_of(modules), Packs.open(config), errors).declare(net, spec, "")
+        try:
+            uses = {} if errors else {info.name: info.use for info in net.actors()}
+        except MeshfoldError as error:
+            uses, errors = {}, [error]
+        warnings = [] if errors else net.check()
+    return {
+        "network": spec.name,
+        "actors": len(spec.actors),
+        "errors": [str(error) for error in errors],
+        "warnings": warnings
+        + [f"{name} is a placeholder" for name, use in uses.items() if use == PLACEHOLDER],
+        "effects": sorted(
+            {effect for info in templates() if info.name in uses.values() for effect in info.effects}
+        ),
+    }

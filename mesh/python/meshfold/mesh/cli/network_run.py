@@ -1,0 +1,158 @@
+"""`meshfold network run`: runs a loaded network, and prints its values and reports."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import signal
+import sys
+import threading
+import time
+from collections.abc import Generator
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final
+
+from meshfold.core import Event
+from meshfold.core.actors import Network
+from meshfold.core.errors import EffectDenied
+from meshfold.mesh.cli.options import Call
+from meshfold.mesh.cli.support import printable, put, say
+from meshfold.mesh.packs import Packs
+
+__all__ = ("joined", "naming_options", "serve")
+
+#: Seconds between two looks at signals and reports, and between two samples of `--watch`.
+LOOK_S: Final = 0.1
+WATCH_S: Final = 1.0
+#: Reports of one look, so that a flood of them does not hide a signal.
+REPORTS_MAX: Final = 2048
+
+
+@contextlib.contextmanager
+def joined(
+    call: Call, name: str | None, folder: Path | None, config: Path | None, packs: Packs
+) -> Generator[dict[str, Any]]:
+    """Connect a node, and yield the options that place a network on it."""
+    from meshfold.mesh import Node, NodePlacement
+
+    with Node.open(
+        name,
+        context=call.context,
+        config=config,
+        nats=call.nats,
+        creds=call.creds,
+        state_dir=folder,
+        wait=math.inf,
+    ) as node:
+        runtime = node.session.runtime
+        for pack in packs.used_unsigned:
+            runtime.loop.call_soon_threadsafe(
+                runtime.audit.note, node.name, "pack_use", pack, True, "unsigned"
+            )
+        yield {"graph": node.graph, "placement": NodePlacement(node)}
+
+
+@contextlib.contextmanager
+def naming_options() -> Generator[None]:
+    """Let an effect that is denied name the option that allows it."""
+    try:
+        yield
+    except EffectDenied as error:
+        raise EffectDenied(error.what, fix=f"allow it with --allow-{error.effect}", **error.fields) from None
+
+
+def serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_json: bool) -> bool:
+    """Run a network, drain it and stop it. Return False if events are left, or with `once` if a tick has failed."""
+    output = _Output(net, as_json)
+    if not watch:
+        output.show_values()
+    with net:
+        with contextlib.ExitStack() as held:
+            net.start()
+            # They are undone before the network drains, so that a second signal ends the process.
+            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                held.callback(signal.signal, number, signal.signal(number, output.end))
+            if watch:
+                held.enter_context(_watching(net, as_json))
+            end = time.monotonic() + (for_s or math.inf)
+            while not output.ended and time.monotonic() < end:
+                output.show_reports()
+                if once and (output.stuck or net.drain(LOOK_S)):
+                    break
+                time.sleep(LOOK_S)
+        net.close(drain=True)
+    output.show_reports()
+    if net.missed:
+        say(f"{net.missed} reports were not shown")
+    if output.error is not None and not isinstance(output.error, BrokenPipeError):
+        raise output.error
+    return not output.stuck and not (once and net.graph.failures()[0])
+
+
+class _Output:
+    """Values go to stdout, and reports to stderr."""
+
+    def __init__(self, net: Network, as_json: bool) -> None:
+        self._net, self._as_json = net, as_json
+        self.ended = False
+        #: whether an actor has stopped, or events were left at the end
+        self.stuck = False
+        self.error: OSError | None = None
+
+    def end(self, *_: object) -> None:
+        self.ended = True
+
+    def show_values(self) -> None:
+        net = self._net
+        outputs = {net.route(f"{info.name}.{own}") for info in net.actors() for own in info.outputs}
+        for name in net.describe().exposed:
+            if net.route(name) in outputs:
+                net.graph.observe(net.route(name), partial(self._value, name))
+
+    def _value(self, port: str, event: Event[Any]) -> None:
+        value = event.route.schema.plain(event.value)
+        if self._as_json:
+            line = json.dumps({"port": port, "id": event.id, "value": value})
+        else:
+            line = printable(f"{port} {json.dumps(value, ensure_ascii=False)}")
+        try:
+            sys.stdout.write(line + "\n")
+            sys.stdout.flush()
+        except OSError as error:
+            self.error, self.ended = error, True
+
+    def show_reports(self) -> None:
+        for event in islice(self._net.events(0), REPORTS_MAX):
+            self.stuck |= event.kind == "stopped" and bool(event.actor or event.error)
+            who = ".".join(filter(None, (event.actor, event.port))) or self._net.name
+            say(printable(f"{who} {event.kind}" + (f": {event.error}" if event.error else "")))
+
+
+@contextlib.contextmanager
+def _watching(net: Network, as_json: bool) -> Generator[None]:
+    from meshfold.mesh.cli.network_watch import Watch, screen
+    from rich.live import Live
+
+    watch, over = Watch(net.name), threading.Event()
+
+    def show() -> None:
+        watch.of_graph(net.graph)
+        with contextlib.nullcontext() if as_json else Live(auto_refresh=False) as live:
+            last = False
+            while not last:
+                last = over.wait(WATCH_S)
+                if live is None:
+                    put(json.dumps(watch.of_graph(net.graph)) + "\n")
+                else:
+                    live.update(screen(watch.of_graph(net.graph)), refresh=True)
+
+    thread = threading.Thread(target=show, name="meshfold watch")
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()

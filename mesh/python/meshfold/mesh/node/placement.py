@@ -1,0 +1,166 @@
+"""`NodePlacement`: runs the part of a network that belongs to one node, and bridges its connections to other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from meshfold.core import Route
+from meshfold.core.errors import WiringError
+from meshfold.core.model.policy import FlowPolicy
+from meshfold.core.model.registry import Action
+from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.node.node import Node
+from meshfold.mesh.reply import Reply
+
+if TYPE_CHECKING:
+    from meshfold.core import Graph
+    from meshfold.core.actors.spec import Crossing
+
+__all__ = ("NodePlacement",)
+
+#: Seconds that a start waits until the broker takes the events of an output.
+READY_S: Final = 60.0
+
+
+class NodePlacement:
+    """Places a network on a node: `Network(node.graph, name, placement=NodePlacement(node))`. Use one for each network.
+
+    The node runs the actors that were added with its name as `on`, and those without `on`. It shares each output that is
+    connected to another node, and reads each such output of the others. Without the grants for that, `Network.start` raises
+    `GrantDenied`. Starting, editing and stopping wait for the node, so in its event loop use `asyncio.to_thread`.
+
+    :param contract: of connections between nodes that are not lossy. With `effectively_once` the broker stores their events, and
+        the node saves its positions, the states of the actors and their results in one transaction. With `at_most_once` nothing
+        is stored, and a slow reader holds the sender up. Lossy connections are always `at_most_once`
+    :param keep: how long the broker keeps events, and `keep_bytes` how much of each output, as for `Node.share`
+    :raises WiringError: for another contract
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        *,
+        contract: Literal["effectively_once", "at_most_once"] = "effectively_once",
+        keep: str | None = None,
+        keep_bytes: int | None = None,
+    ) -> None:
+        if contract not in ("effectively_once", "at_most_once"):
+            raise WiringError(
+                f"a network cannot have the contract {contract!r}",
+                fix="use effectively_once or at_most_once",
+                item="contract",
+            )
+        self._node, self._keep, self._keep_bytes = node, keep, keep_bytes
+        self._durable = contract == "effectively_once"
+        #: the open bridges by route, direction (True: it leaves) and whether it may lose events
+        self._bridges: dict[tuple[Route[Any], bool, bool], Bridge] = {}
+        self._wanted: list[tuple[Route[Any], bool, bool]] = []
+        self._network = ""
+        #: whether the cuts of the node have the actors, and whether these have newer states than the disk
+        self._saves = self._ran = False
+
+    @property
+    def bridges(self) -> list[Bridge]:
+        """The open bridges, with their counters."""
+        return list(self._bridges.values())
+
+    def runs_here(self, on: str | None) -> bool:
+        """Return whether an actor runs on this node."""
+        return on in (None, self._node.name)
+
+    def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
+        """See `Placement.check`."""
+        runtime, self._network = self._node.session.runtime, network
+        self._require_outside()
+        if graph is not self._node.graph:
+            raise WiringError(
+                f"the network is not in the graph of {self._node.name}", fix="pass node.graph", item="graph"
+            )
+        for crossing in crossings:
+            for action in (Action.OWN,) if crossing.leaves else (Action.META_READ, Action.PAYLOAD_OPEN):
+                runtime.require(action, crossing.route)
+            if stored and self._durable and not crossing.lossy:
+                raise WiringError(
+                    f"{crossing.route.text} is effectively_once, so the node saves the states of the actors",
+                    fix='leave out the store, or use contract="at_most_once"',
+                    item="store",
+                )
+
+    def prepare(self, crossings: Sequence[Crossing]) -> None:
+        """See `Placement.prepare`."""
+        lossless = {crossing.route for crossing in crossings if not crossing.lossy}
+        self._wanted = list(
+            dict.fromkeys((one.route, one.leaves, one.route not in lossless) for one in crossings)
+        )
+        routes = {r for r, _, _ in self._wanted}
+        self._close(lambda r, leaves: not leaves or r in routes)
+        new = [key for key in self._wanted if key[1] and key not in self._bridges]
+        for key in new:
+            self._bridges[key] = self._share(key[0], lossy=key[2])
+        for key in new:
+            self._bridges[key].ready(READY_S).result()
+
+    def save(self) -> None:
+        """See `Placement.save`."""
+        saves, self._saves = self._saves, False
+        if saves and self._connected():
+            self._wait(self._node.session.durable.committer.detach(self._network))
+
+    def restore(self) -> None:
+        """See `Placement.restore`."""
+        if self._durable and not self._saves and not all(lossy for _, _, lossy in self._wanted):
+            self._wait(self._node.session.durable.committer.attach(self._network, restore=not self._ran))
+            self._saves = True
+        self._ran = True
+
+    def open(self) -> None:
+        """See `Placement.open`."""
+        self._close(lambda r, leaves: True)
+        for r, leaves, lossy in self._wanted:
+            if (r, leaves, lossy) not in self._bridges:
+                self._bridges[r, leaves, lossy] = self._read(r, lossy)
+
+    def _share(self, r: Route[Any], lossy: bool) -> Bridge:
+        if lossy:
+            return self._node.share(r, flow=FlowPolicy(backpressure="isolate", overflow="drop_oldest"))
+        flow = FlowPolicy(backpressure="propagate", overflow="block")
+        if not self._durable:
+            return self._node.share(r, flow=flow)
+        return self._node.share(
+            r, flow=flow, contract="effectively_once", keep=self._keep, keep_bytes=self._keep_bytes
+        )
+
+    def _read(self, r: Route[Any], lossy: bool) -> Bridge:
+        if lossy or not self._durable:
+            return self._node.read(r)
+        return self._node.read(r, contract="effectively_once", name="network", since="first")
+
+    def _close(self, now: Callable[[Route[Any], bool], bool]) -> None:
+        """Close some of the bridges that are no longer wanted. A node that has stopped has closed them itself."""
+        if self._connected():
+            self._require_outside()
+        gone = [
+            self._bridges.pop(key) for key in list(self._bridges) if key not in self._wanted and now(*key[:2])
+        ]
+        for reply in [bridge.close() for bridge in gone if self._connected()]:
+            reply.result()
+
+    def _connected(self) -> bool:
+        with contextlib.suppress(WiringError):
+            return not self._node.session.runtime.loop.is_closed()
+        return False
+
+    def _wait(self, work: Coroutine[Any, Any, object]) -> None:
+        Reply(work, self._node.session.runtime.loop).result()
+
+    def _require_outside(self) -> None:
+        with contextlib.suppress(RuntimeError):
+            if asyncio.get_running_loop() is self._node.session.runtime.loop:
+                raise WiringError(
+                    "the network would block the event loop of its node",
+                    fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",
+                    item="placement",
+                )

@@ -1,0 +1,58 @@
+"""Builds a pack from a folder with `pack.toml`."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from meshfold.core.actors.files.syntax import convert, parse, write_file
+from meshfold.mesh.files import read_named
+from meshfold.mesh.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
+from meshfold.mesh.packs.manifest import MANIFEST, PackManifest
+from meshfold.mesh.packs.pack import SIGNATURES, Pack
+from meshfold.mesh.packs.templates import describe, install, make
+from meshfold.security.pack_key import PackKey, pack_digest
+
+__all__ = ("build_pack",)
+
+RECIPE: Final = "pack.toml"
+RECIPE_BYTES_MAX: Final = 1024 * 1024
+
+
+def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[PackKey] = ()) -> Path:
+    """Build a pack, and return the path of its file. The same input gives the same bytes.
+
+    Each template is made once, to check it and to find its ports and parameters. So this imports the wheel of a Python pack.
+
+    :param folder: has `pack.toml` and the files that it names
+    :param out: the file to write, or a folder for `NAME-VERSION.mfpack`
+    :param keys: the keys that sign it
+    :raises ConfigError: if a file cannot be read
+    :raises WiringError: if `pack.toml` or a network is not valid, or `out` cannot be written
+    :raises PackRefused: if the result could not be loaded or used
+    """
+    path = Path(folder) / RECIPE
+    document = parse(read_named(path, RECIPE_BYTES_MAX, RECIPE), "toml", str(path))
+    recipe = convert(document, PackManifest, str(path))
+    paths = sorted({template.file for template in recipe.templates.values()})
+    check_paths([*paths, MANIFEST, SIGNATURES])
+    files = {name: read_named(Path(folder) / name, PACK_BYTES_MAX, name) for name in paths}
+    recipe = msgspec.structs.replace(recipe, files={name: pack_digest(data) for name, data in files.items()})
+    draft = Pack.inspect(_archive(recipe, files, ()))
+    with tempfile.TemporaryDirectory(prefix="meshfold-pack-") as site:
+        install(draft, Path(site))
+        templates = {name: describe(draft, name, make(draft, name, Path(site))) for name in recipe.templates}
+    data = _archive(msgspec.structs.replace(recipe, templates=templates), files, keys)
+    Pack.inspect(data)
+    target = Path(out) / f"{recipe.name}-{recipe.version}.mfpack" if Path(out).is_dir() else Path(out)
+    write_file(target, data)
+    return target
+
+
+def _archive(manifest: PackManifest, files: dict[str, bytes], keys: Iterable[PackKey]) -> bytes:
+    text = msgspec.json.format(msgspec.json.encode(manifest))
+    signatures = msgspec.json.encode({key.public: key.sign(text) for key in keys}, order="sorted")
+    return write_archive({**files, MANIFEST: text, SIGNATURES: signatures})

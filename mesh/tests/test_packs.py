@@ -1,0 +1,275 @@
+"""Packs of all three kinds: built, signed, loaded, used, and attacked."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import sys
+import zipfile
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from meshfold.core import Graph
+from meshfold.core.actors import Network
+from meshfold.core.errors import ConfigError, EffectDenied, PackRefused, WiringError
+from meshfold.mesh.packs import Pack, PackKey, Packs, build_pack
+from meshfold.mesh.packs.archive import write_archive
+from meshfold.security import read_audit
+from meshfold.security.pack_key import pack_digest
+from packing import network_source, python_source, source, wasm_source
+
+KINDS = pytest.mark.parametrize("make", [network_source, python_source, wasm_source])
+
+
+@pytest.fixture
+def key(tmp_path: Path) -> PackKey:
+    return PackKey.create(tmp_path / "author.key")
+
+
+@pytest.fixture
+def packs(tmp_path: Path, key: PackKey) -> Packs:
+    return Packs(tmp_path / "packs", trust=[key.public])
+
+
+def built(folder: Path, *keys: PackKey) -> bytes:
+    return build_pack(folder, folder, keys=keys).read_bytes()
+
+
+def results(template: Any, *values: Any, **options: Any) -> list[Any]:
+    """Return the outputs for some inputs, and then the errors."""
+    with Graph() as graph, Network(graph, "desk") as net:
+        net.add("scale", template, **options)
+        out = graph.stream(net.route("scale.out"))
+        net.start()
+        for value in values:
+            net.publish("scale.x", value)
+        net.drain(60)
+        return [event.value for event in out.blocking(0)] + [
+            one.error for one in net.events(0) if one.kind == "failed"
+        ]
+
+
+def audited(packs: Packs) -> list[str]:
+    report = read_audit(
+        (packs.folder / "audit.log").read_bytes().splitlines(), (packs.folder / "audit.pub").read_bytes()
+    )
+    assert not report.broken and report.signed_to == len(report.entries)
+    return [entry["because"].partition(",")[0] for entry in report.entries]
+
+
+@KINDS
+def test_r43_a_pack_is_built_signed_loaded_and_used(
+    make: Callable[[Path], Path], tmp_path: Path, key: PackKey, packs: Packs
+) -> None:
+    data = built(make(tmp_path), key)
+    assert data == built(tmp_path, key)
+    declared = packs.load(data).manifest.templates["scale"]
+    assert (declared.inputs, declared.outputs, [*declared.parameters]) == (
+        {"x": "float"},
+        {"out": "float"},
+        ["factor"],
+    )
+    assert results(packs.template("units@2/scale"), 1.5, 4.0) == [3.0, 8.0]
+    assert results(packs.template("units/scale", factor=10.0), 1.5) == [15.0]
+    net = Network(Graph(), "desk")
+    net.add("scale", packs.template("units@2/scale", factor=3.0))
+    net.save(tmp_path / "desk.toml")
+    assert (tmp_path / "desk.toml").read_text().endswith('use = "units@2/scale"\nconfig = { factor = 3.0 }\n')
+    assert Network.load(tmp_path / "desk.toml", packs=packs).describe() == net.describe()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [python_source, wasm_source])
+def test_r43_a_template_of_a_pack_runs_in_a_process(
+    make: Callable[[Path], Path], tmp_path: Path, key: PackKey, packs: Packs
+) -> None:
+    packs.load(built(make(tmp_path), key))
+    assert results(packs.template("units/scale", factor=3.0), 1.5, run="process") == [4.5]
+
+
+def test_r43_inspecting_and_loading_run_no_code(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    data = built(python_source(tmp_path), key)
+    (tmp_path / "imported").unlink()
+    assert Pack.inspect(data).signers == packs.load(data).signers == (key.public,)
+    assert not (tmp_path / "imported").exists()
+    packs.template("units/scale")
+    assert (tmp_path / "imported").exists()
+
+
+def test_r43_versions_are_used_side_by_side(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    for major in (10, 1, 2):
+        packs.load(built(python_source(tmp_path, major), key))
+    found = [packs.template(f"{name}/scale") for name in ("units@1", "units@2.0.0", "units")]
+    assert [results(one, 1.0) for one in found] == [[1.0], [2.0], [10.0]]
+    assert "units" not in sys.modules
+    with pytest.raises(WiringError, match="did you mean units@2/scale"):
+        packs.template("units@2/scael")
+
+
+def test_r43_loading_is_idempotent_and_a_version_has_one_content(
+    tmp_path: Path, key: PackKey, packs: Packs
+) -> None:
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(packs.load, [built(python_source(tmp_path), key)] * 4))
+    assert audited(packs) == [f"signed by {key.public}"]
+    other = built(wasm_source(tmp_path), key)
+    with pytest.raises(PackRefused, match="another content"):
+        packs.load(other)
+    packs.remove("units@2.0.0")
+    assert packs.load(other).manifest.kind == "wasm"
+
+
+def test_r43_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, packs: Packs) -> None:
+    for keys in ([], [PackKey.create(tmp_path / "other.key")]):
+        data = built(python_source(tmp_path), *keys)
+        with pytest.raises(PackRefused) as refused:
+            packs.load(data)
+        assert refused.value.reason == "key" and not packs.folder.exists()
+    packs.load(data, unsigned=True)
+    assert audited(packs) == ["unsigned"]
+    assert results(packs.template("units/scale"), 1.0) == [2.0]
+
+
+def test_r43_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    packs.load(built(python_source(tmp_path), key))
+    with pytest.raises(PackRefused, match="no trusted key"):
+        Packs(packs.folder).template("units/scale")
+    next(packs.folder.rglob("table.py")).write_text("FACTOR = 0.0")
+    with pytest.raises(PackRefused, match="was changed"):
+        packs.template("units/scale")
+
+
+def test_r43_a_pack_that_is_signed_with_a_new_key_can_be_loaded_again(
+    tmp_path: Path, key: PackKey, packs: Packs
+) -> None:
+    packs.load(built(python_source(tmp_path), key))
+    new = PackKey.create(tmp_path / "new.key")
+    later = Packs(packs.folder, trust=[new.public])
+    later.load(built(tmp_path, new))
+    assert results(later.template("units/scale"), 1.0) == [2.0]
+
+
+def with_entry(files: dict[str, bytes], name: str, data: bytes = b"", mode: int = 0o100644) -> bytes:
+    out = io.BytesIO(write_archive(files))
+    with zipfile.ZipFile(out, "a") as archive:
+        entry = zipfile.ZipInfo(name)
+        entry.external_attr = mode << 16
+        archive.writestr(entry, data, zipfile.ZIP_DEFLATED)
+    return out.getvalue()
+
+
+def test_r43_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    data = built(python_source(tmp_path), key)
+    files = dict(Pack.inspect(data).files)
+
+    def changed(old: str, new: str, **others: bytes) -> bytes:
+        return write_archive(
+            files | {"pack.json": files["pack.json"].replace(old.encode(), new.encode())} | others
+        )
+
+    def with_wheel(wheel: bytes) -> bytes:
+        return changed(
+            pack_digest(files["units.whl"]),
+            pack_digest(wheel),
+            **{"units.whl": wheel, "signatures.json": b"{}"},
+        )
+
+    attacks = [
+        ("format", data[:-30]),
+        ("format", changed('"units"', '"../units"')),
+        ("abi", changed('"abi": 1', '"abi": 2')),
+        ("signature", changed("2.0.0", "2.0.1")),
+        ("digest", write_archive(files | {"units.whl": b""})),
+        ("digest", with_entry(files, "more.py")),
+        *(
+            ("path", with_entry(files, path))
+            for path in ("../x", "/x", "a\\..\\x", "PACK.JSON", "units.whl/x")
+        ),
+        ("path", with_entry(files, "link", b"..", 0o120777)),
+        ("path", with_wheel(with_entry({}, "../../../x"))),
+        ("size", with_entry(files, "bomb", bytes(4_000_000))),
+        ("size", with_wheel(with_entry({}, "bomb", bytes(4_000_000)))),
+    ]
+    before = {*tmp_path.rglob("*"), packs.folder}
+    for reason, hostile in attacks:
+        with pytest.raises(PackRefused) as refused:
+            packs.load(hostile, unsigned=True)
+        assert refused.value.reason == reason
+        assert {*tmp_path.rglob("*")} <= before
+    packs.load(changed('"x": "float"', '"y": "float"', **{"signatures.json": b"{}"}), unsigned=True)
+    with pytest.raises(PackRefused, match="declares"):
+        packs.template("units/scale")
+
+
+def test_r43_a_disk_that_fails_at_any_step_leaves_no_half_pack(
+    tmp_path: Path, key: PackKey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = built(python_source(tmp_path), key)
+    left = 0
+
+    def fsync(_: int) -> None:
+        nonlocal left
+        left -= 1
+        if left == 0:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    for step in range(1, 16):
+        packs, left = Packs(tmp_path / str(step), trust=[key.public]), step
+        with pytest.raises(ConfigError, match="No space"):
+            packs.load(data)
+        assert packs.ids() == []
+        packs.load(data)
+        assert audited(packs) and results(packs.template("units/scale"), 1.0) == [2.0]
+
+
+def test_r43_a_network_pack_declares_its_effects_and_gets_none_by_itself(
+    tmp_path: Path, key: PackKey, packs: Packs
+) -> None:
+    text = f'format = "meshfold-network/1"\nname = "n"\nactors.read = {{ use = "read_file", config.path = "{tmp_path}/x" }}'
+    pack = packs.load(built(source(tmp_path, "network", text.encode()), key))
+    assert pack.manifest.templates["scale"].effects == ("files",)
+    with pytest.raises(EffectDenied), Network(Graph(), "desk") as net:
+        net.add("x", packs.template("units/scale"))
+        net.start()
+
+
+def test_r43_wasm_is_called_with_columns(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    packs.load(built(wasm_source(tmp_path, of="list[float]"), key))
+    column = [float(row) for row in range(20_000)]
+    assert results(packs.template("units/scale"), column, []) == [[2 * row for row in column], []]
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ("(loop (br 0)) (i32.const 0)", "fuel"),
+        ("(memory.grow (i32.const 2000))", "returned -1"),
+        ("(i32.load (i32.const -8))", "out of bounds"),
+        ("(i32.const 1000000)", "returned 1000000"),
+        ("(call 0 (i32.const 0) (i32.const 0) (i32.const 0) (f64.const 0))", "stack"),
+    ],
+)
+def test_r43_hostile_wasm_fails_its_tick_only(
+    body: str, error: str, tmp_path: Path, key: PackKey, packs: Packs
+) -> None:
+    packs.load(built(wasm_source(tmp_path, body), key))
+    assert [error in one for one in results(packs.template("units/scale", fuel=1_000_000), 1.0, 2.0)] == [
+        True,
+        True,
+    ]
+
+
+def test_r43_wasm_imports_only_declared_effects(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    body, declared = "(f64.store (local.get $out) (call $f)) (i32.const 1)", 'effects = ["random"]'
+    imports = '(import "meshfold" "random" (func $f (result f64)))'
+    for text, more in ((imports, ""), (imports.replace("meshfold", "wasi_snapshot_preview1"), declared)):
+        with pytest.raises(PackRefused, match="imports"):
+            built(wasm_source(tmp_path, body, imports=text, more=more))
+    packs.load(built(wasm_source(tmp_path, body, imports=imports, more=declared), key))
+    first, second = results(packs.template("units/scale"), 1.0, 1.0)
+    assert 0 <= first < 1 and first != second
