@@ -20,6 +20,7 @@ from typing import Any, Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core import Schema, route
 from meshfold.mesh.bench.reference import Case, Figure
+from meshfold.mesh.bench.takeover import TAKEOVER_FIGURES
 from meshfold.mesh.bridge import Bridge
 from meshfold.mesh.broker import Permissions
 from meshfold.mesh.enrolment import AuthorityFolder
@@ -167,6 +168,7 @@ def durable_cases(*, peers: bool) -> tuple[Case, ...]:
 
 
 DURABLE_FIGURES = (
+    *TAKEOVER_FIGURES,
     Figure(
         "durable publish, single, median time",
         "x fsync+ack",
