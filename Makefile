@@ -29,10 +29,10 @@ up: bootstrap
 
 test: bootstrap
 	cargo test --quiet --workspace
-	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder -m "not slow" $(ARGS)
+	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder -m "not slow and not jaeger" $(ARGS)
 
 test-slow: bootstrap
-	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder -m slow $(ARGS)
+	$(PYTEST) -n 2 --dist loadscope --no-loadscope-reorder -m slow $(ARGS)
 
 check: bootstrap
 	cargo fmt --all --check

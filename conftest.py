@@ -11,6 +11,8 @@ __all__ = ("pytest_runtest_makereport", "pytest_xdist_auto_num_workers")
 
 # Commands run with buffered output, as they do for users.
 os.environ.pop("PYTHONUNBUFFERED", None)
+# Without cached bytecode, every process that a test starts would compile the whole package.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A shell that starts us in its background lets Ctrl-C be ignored, and with us every process that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
