@@ -31,6 +31,7 @@ NEEDS_MESH = {
     "25_network_on_two_nodes",
 }
 NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
+SLOW = {"32_offline_site"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))
 
 
@@ -59,6 +60,8 @@ def pattern(expected: str) -> str:
 
 def marked(name: str) -> Any:
     """Mark an example that needs Jaeger: it runs only where Jaeger has been built."""
+    if name in SLOW:
+        return pytest.param(name, marks=pytest.mark.slow)
     return pytest.param(name, marks=pytest.mark.jaeger) if name in NEEDS_JAEGER else name
 
 

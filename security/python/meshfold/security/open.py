@@ -224,7 +224,14 @@ class Opener(Guarded):
             raise FrameRejected("epoch", error.what) from None
 
     def open_stored(
-        self, address: Address, frame: bytes, sender: Identity, secrecy: str, *, payloads: bool
+        self,
+        address: Address,
+        frame: bytes,
+        sender: Identity,
+        secrecy: str,
+        *,
+        payloads: bool,
+        key_of: Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]] | None = None,
     ) -> Opened:
         """Open a frame of a durable route, of any age. Chunks are returned one by one.
 
@@ -232,6 +239,7 @@ class Opener(Guarded):
 
         :param secrecy: as this node declares the route; only `none` accepts plaintext
         :param payloads: False opens the metadata only
+        :param key_of: gives the keys of a frame from another mesh
         :raises FrameRejected: with the reason of the first check that failed
         :raises KeyMissing: if the frame is authentic, and this node has no key for it
         """
@@ -245,7 +253,7 @@ class Opener(Guarded):
             raise FrameRejected("limit", "the frame has no events, or impossible sequence numbers")
         meta, rest, signature = self._split(header, "d", frame)
         self._check_signature(bound, sender, "d", frame, meta, rest, signature)
-        form, key_of = "d" if payloads else "m", self._keyring.recorded_key
+        form, key_of = "d" if payloads else "m", key_of or self._keyring.recorded_key
         return Opened(
             header, sender, *self._sections(form, bound, header, frame, sender, (meta, rest), key_of)
         )

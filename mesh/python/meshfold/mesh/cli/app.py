@@ -17,6 +17,7 @@ from meshfold.mesh.cli import (
     grants,
     keys,
     leader,
+    links,
     members,
     networks,
     new,
@@ -69,6 +70,7 @@ app.add_typer(routes.app, name="route")
 app.add_typer(grants.app, name="grant")
 app.add_typer(keys.app, name="key")
 app.add_typer(queues.app, name="queue")
+app.add_typer(links.app, name="link")
 app.add_typer(audit, name="audit")
 app.add_typer(control.app, name="control")
 app.add_typer(voter_commands.app, name="voter")

@@ -15,10 +15,10 @@ from meshfold.mesh.durable.committer import Committer
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.incoming import DurableRead
-from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.messages import Anchor
 from meshfold.mesh.durable.options import ReadOptions
 from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.source import Source
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("HistoryRead",)
@@ -39,11 +39,11 @@ class HistoryRead(DurableRead):
     """A reader of all events. It is ready when it has delivered its first batch, or found that there is none."""
 
     def __init__(
-        self, runtime: Runtime, log: DurableLog, committer: Committer, route: Route[Any], options: ReadOptions
+        self, runtime: Runtime, log: Source, committer: Committer, route: Route[Any], options: ReadOptions
     ) -> None:
         super().__init__(runtime, log, route, options)
         self._committer = committer
-        self._key = f"reader/{route.address}/{options.name}"
+        self._key = f"reader/{options.key_of(route.address)}/{options.name}"
         self._in_cut = options.contract == "effectively_once"
         self.busy = False
         #: the batch that is being delivered, with the anchor and the number of frames before it

@@ -16,8 +16,8 @@ from meshfold.core.model.registry import Taint
 from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.bridge.rate import RateMeter
 from meshfold.mesh.durable.follower import Follower, StoredBatch
-from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.options import ReadOptions
+from meshfold.mesh.durable.source import Source
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("DurableRead",)
@@ -44,7 +44,7 @@ class _Account:
 class DurableRead(Bridge):
     """Delivers batches to the graph as fast as its readers give credit. After a refusal it goes on once the cause has ended."""
 
-    def __init__(self, runtime: Runtime, log: DurableLog, route: Route[Any], options: ReadOptions) -> None:
+    def __init__(self, runtime: Runtime, log: Source, route: Route[Any], options: ReadOptions) -> None:
         super().__init__(route, runtime.loop)
         self._runtime = runtime
         self._log = log
@@ -59,7 +59,7 @@ class DurableRead(Bridge):
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
         self.rate = RateMeter(runtime.clock.mono_ns())
-        self._problem = f"reading {route.address}"
+        self._problem = f"reading {options.key_of(route.address)}"
 
     def start(self) -> None:
         """Begin to read."""

@@ -10,10 +10,10 @@ from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.incoming import DurableRead
-from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.options import ReadOptions
 from meshfold.mesh.durable.position import Position
 from meshfold.mesh.durable.snapshots import check_token, load_values
+from meshfold.mesh.durable.source import Source
 from meshfold.mesh.durable.values import Part
 from meshfold.mesh.runtime.runtime import Runtime
 
@@ -31,7 +31,7 @@ class LatestRead(DurableRead):
     If it has missed events, it loads all values again, and delivers those that it does not have.
     """
 
-    def __init__(self, runtime: Runtime, log: DurableLog, route: Route[Any], options: ReadOptions) -> None:
+    def __init__(self, runtime: Runtime, log: Source, route: Route[Any], options: ReadOptions) -> None:
         super().__init__(runtime, log, route, options)
         #: the events whose effect the graph has
         self._applied = Position()

@@ -80,9 +80,14 @@ class ReadOptions:
     contract: str
     name: str | None
     since: Literal["first", "last"] | int | datetime | None
+    site: str | None = None
 
     def __post_init__(self) -> None:
         since = self.since
+        if self.site is not None and self.contract == "at_most_once":
+            raise WiringError(
+                "routes of other sites are read from the store", fix="leave contract= out", item="site"
+            )
         if self.contract in ("latest", "at_most_once") and (self.name, since) != (None, None):
             raise WiringError(
                 f"name= and since= do not apply to `{self.contract}`", fix="leave them out", item="since"
@@ -100,6 +105,10 @@ class ReadOptions:
         if not valid:
             fix = 'use "first", "last", an event number from 1, or a datetime with a time zone'
             raise WiringError(f"since={since!r} is not a place in a route", fix=fix, item="since")
+
+    def key_of(self, address: str) -> str:
+        """Return an address with the name of its site, if that is another one."""
+        return address if self.site is None else f"{address}@{self.site.partition('@')[0]}"
 
     @property
     def since_ns(self) -> int | None:

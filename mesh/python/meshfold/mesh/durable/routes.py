@@ -21,6 +21,7 @@ from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.messages import Acknowledge, from_document
 from meshfold.mesh.durable.options import ReadOptions, ShareOptions
 from meshfold.mesh.durable.outgoing import DurableShare
+from meshfold.mesh.durable.source import Source
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
@@ -74,23 +75,28 @@ class DurableRoutes:
         self._shares[route.address] = bridge
         return bridge
 
-    def read(self, route: Route[Any], options: ReadOptions) -> Bridge:
-        """Read a route from the store, or return its open bridge. See `Node.read`."""
+    def read(self, route: Route[Any], options: ReadOptions, source: Source | None = None) -> Bridge:
+        """Read a route from the store, or return its open bridge. See `Node.read`.
+
+        :param source: for a route of another site; it has checked the grants
+        """
         runtime = self._runtime
-        known, live = self._reads.get(route.address), self._bridges.incoming.get(route.address)
+        key = options.key_of(route.address)
+        known, live = self._reads.get(key), self._bridges.incoming.get(key)
         if known is not None and known.state != "closed":
             if known.options != options:
                 raise _in_use(route, "read")
             return known
         if live is not None and live.state != "closed":
             raise _in_use(route, "read")
-        runtime.require(Action.META_READ, route)
+        if source is None:
+            runtime.require(Action.META_READ, route)
         if options.name is not None:
             self._require_folder(route)
-        bridge = self._bridges.stored[route.address] = self._reads[route.address] = (
-            LatestRead(runtime, self.log, route, options)
+        bridge = self._bridges.stored[key] = self._reads[key] = (
+            LatestRead(runtime, source or self.log, route, options)
             if options.contract == "latest"
-            else HistoryRead(runtime, self.log, self.committer, route, options)
+            else HistoryRead(runtime, source or self.log, self.committer, route, options)
         )
         bridge.start()
         return bridge

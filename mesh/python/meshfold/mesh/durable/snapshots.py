@@ -16,6 +16,7 @@ from meshfold.mesh.durable.entry_reader import RETRY_S
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.outbox import Outbox
+from meshfold.mesh.durable.source import Source
 from meshfold.mesh.durable.values import FENCE, Values
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.runtime.runtime import Runtime
@@ -26,7 +27,7 @@ __all__ = ("Snapshots", "check_token", "load_values")
 GROWTH_BYTES_MIN: Final = 64 * 1024
 
 
-async def check_token(log: DurableLog, follower: Follower, batch: StoredBatch) -> None:
+async def check_token(log: Source, follower: Follower, batch: StoredBatch) -> None:
     """Return if a writer has shown the token of a batch, or a higher one, to the voters. Waits for them.
 
     :raises FrameRejected: with reason `fence` if none has: an invented token must not lock the leader out
@@ -42,7 +43,7 @@ async def check_token(log: DurableLog, follower: Follower, batch: StoredBatch) -
             raise FrameRejected("fence", f"nobody has won the token {batch.token}")
 
 
-async def load_values(runtime: Runtime, log: DurableLog, follower: Follower) -> Values:
+async def load_values(runtime: Runtime, log: Source, follower: Follower) -> Values:
     """Read what is stored of a route. Raises as `Follower.next`."""
     values = Values(follower.position)
     async for batch in follower.backlog():

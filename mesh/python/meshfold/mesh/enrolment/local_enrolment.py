@@ -1,7 +1,8 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
 
 The name decides the grants. `outsider` gets none. Any other name gets OWN on the routes whose owner token is that name,
-META_READ and PAYLOAD_OPEN on `>`, and LEAD for every election. `operator` may administer everything, too.
+META_READ and PAYLOAD_OPEN on `>`, and LEAD for every election. `operator` may administer everything, too. A name that
+begins with `link-` only owns its routes.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ __all__ = (
 
 OPERATOR = "operator"
 OUTSIDER = "outsider"
+#: Begins the names of the nodes that link this mesh to other sites.
+LINK_PREFIX = "link-"
 IDENTITY_MS = 365 * 86_400_000
 GRANT_MS = 30 * 86_400_000
 #: Logins are valid for a day, and renewed after two thirds of it.
@@ -193,6 +196,8 @@ def capabilities_for(name: str, *, operator: bool = False) -> tuple[Capability, 
     """The capabilities that a name is granted when it enrols."""
     if name == OUTSIDER:
         return ()
+    if name.startswith(LINK_PREFIX) and not operator:
+        return (Capability(Action.OWN, f"read.logical.{escape_token(name)}.>"),)
     reading = Action.META_READ | Action.PAYLOAD_OPEN | Action.VALIDATE
     everywhere = reading | Action.LEAD
     if name == OPERATOR or operator:
@@ -241,14 +246,16 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
 
 
-def grant_locally(context: Context, name: str, capabilities: Sequence[Capability], now_ms: int) -> Grant:
+def grant_locally(
+    context: Context, name: str, capabilities: Sequence[Capability], now_ms: int, valid_ms: int = GRANT_MS
+) -> Grant:
     """Issue a further grant to `name`, and put it into its folder. The node has it from its next start."""
     assert context.authority_dir is not None
     grant = AuthorityFolder.open(context.authority_dir).issuer.issue_grant(
         enrol_locally(context, name, now_ms).identity.node_pub,
         tuple(capabilities),
         not_before_ms=AT_ONCE,
-        not_after_ms=now_ms + GRANT_MS,
+        not_after_ms=now_ms + valid_ms,
         policy_epoch=0,
     )
     save_grants(context.state_dir / "nodes" / escape_token(name), [grant])

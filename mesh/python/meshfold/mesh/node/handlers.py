@@ -161,7 +161,7 @@ class NodeHandlers:
             direction = "local"
             if route.address in self._bridges.outgoing:
                 direction = "share"
-            elif route.address in self._bridges.incoming or route.address in self._bridges.stored:
+            elif any(one.route.address == route.address for one in self._bridges.readers()):
                 direction = "read"
             rows.append(
                 {

@@ -263,6 +263,7 @@ class Node:
         contract: str | None = None,
         name: str | None = None,
         since: Literal["first", "last"] | int | datetime | None = None,
+        site: str | None = None,
     ) -> Bridge:
         """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
 
@@ -275,15 +276,23 @@ class Node:
         :param name: saves the position in this node's folder; a reader with that name resumes there
         :param since: where a reader without a saved position begins: at the `first` (default) or `last` stored event, at the first
             one with at least this sequence number, or at what the broker stored from this time on
+        :param site: reads the route of that site, as a link has brought it here, and checks the producer's signature. It needs
+            META_READ and PAYLOAD_OPEN on `link-SITE/OWNER/>`. With `SITE@FINGERPRINT` only that mesh's producers are accepted
+        :raises ConfigError: if `site` is not a valid name
         :raises GrantDenied: if this node holds no grant with META_READ on the route
         :raises WiringError: if an option does not fit the contract, or this node reads the route with other options
         """
-        if contract in (None, "at_most_once") and (name, since) == (None, None):
+        if contract in (None, "at_most_once") and (name, since, site) == (None, None, None):
             return self._running().bridge_factory.read(r)
         from meshfold.mesh.durable.options import ReadOptions
 
         self._check_contract(contract := contract or "at_least_once")
-        return self._running().durable.read(r, ReadOptions(contract, name, since))
+        session, options, source = self._running(), ReadOptions(contract, name, since, site), None
+        if site is not None:
+            from meshfold.mesh.sites.reader import SiteSource
+
+            source = SiteSource(session.runtime, session.policy_sync, session.durable.log, r, site)
+        return session.durable.read(r, options, source)
 
     def request(
         self,

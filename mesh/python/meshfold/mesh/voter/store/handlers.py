@@ -35,7 +35,7 @@ from meshfold.mesh.voter.store.stream import Stream
 from meshfold.mesh.voter.store.usage import Usage
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Identity
-from meshfold.security.capability import matches
+from meshfold.security.capability import matches, pattern_covers
 from meshfold.security.leadership import check_leadership
 from meshfold.security.stored import StoreCheckpoint
 
@@ -70,6 +70,7 @@ class StoreHandlers:
         handlers.answers("durable_follow", self.follow)
         handlers.answers("durable_prove", self.prove)
         handlers.answers("durable_state", self.state)
+        handlers.answers("durable_routes", self.routes)
         handlers.answers("durable_generation", self.generation)
         handlers.answers("durable_trim", self.trim)
         handlers.answers("durable_purge", self.purge)
@@ -206,6 +207,21 @@ class StoreHandlers:
         await self._catalog.lead()
         state = self._state(address.text)
         return {} if state is None else to_document(state)
+
+    async def routes(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""
+        book = self._runtime.book
+        # Only what a grant names is decided, so that the other routes are not recorded as refusals.
+        held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
+        patterns = {one.pattern for one in held if one.actions & Action.META_READ}
+        return {
+            "routes": {
+                text: (record.contract, record.secrecy)
+                for text, record in self._catalog.routes().items()
+                if any(pattern_covers(pattern, text) for pattern in patterns)
+                and book.decide(sender.tag, Action.META_READ, Address.parse(text)).allowed
+            }
+        }
 
     async def generation(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_generation`."""

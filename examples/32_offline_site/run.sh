@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# A ship is offline most of the day. When it connects, the harbour gets every reading, and both can prove it. Needs: nats-server on the PATH
+set -euo pipefail
+here=$(dirname "$0") folder=$(mktemp -d) port=${1:-4333}
+trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$folder"' EXIT
+at() { MESHFOLD_CONTEXT="$folder/$1/context.json" "${@:2}"; }
+
+# Two meshes, each with its own server, voter and root key.
+python "$here/meshes.py" "$folder" &
+until [ -e "$folder/ready" ]; do kill -0 $!; sleep 0.1; done
+
+at harbour meshfold link invite ship --relay "nats://127.0.0.1:$port" --out "$folder/token" >/dev/null
+at ship meshfold link join --token-file "$folder/token" --route 'engine/>' --budget 20MB/day >/dev/null
+meshfold link run ship --context "$folder/harbour/context.json" >/dev/null &
+meshfold link run harbour --context "$folder/ship/context.json" >/dev/null &
+
+# At sea there is no relay. The engine does not notice.
+at ship python "$here/fuel.py" measure
+until [[ $(at ship meshfold link ls) == *"1,380 backlog"* ]]; do sleep 1; done
+at ship meshfold link ls | grep engine/
+
+echo "the ship connects"
+nats-server -a 127.0.0.1 -p "$port" 2>/dev/null &
+at harbour python "$here/fuel.py" report
+until at ship meshfold link verify >"$folder/proof"; do sleep 1; done
+cat "$folder/proof"

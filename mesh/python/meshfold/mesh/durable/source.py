@@ -1,0 +1,31 @@
+"""`Source`: where a durable reader gets its batches."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Literal, Protocol
+
+from meshfold.core import Route
+from meshfold.mesh.durable.follower import Follower
+from meshfold.mesh.durable.messages import RouteState
+from meshfold.mesh.durable.position import Position
+
+__all__ = ("Source",)
+
+
+class Source(Protocol):
+    """The routes of this mesh, or one of another site. `DurableLog` describes the methods."""
+
+    def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
+        """Return a reader of batches."""
+        ...
+
+    async def state(self, route: Route[Any]) -> RouteState | None:
+        """Return what the voters know of a route."""
+        ...
+
+    async def acknowledge(
+        self, route: Route[Any], producer: bytes, incarnation: bytes, seq: int, level: Literal["stored"]
+    ) -> None:
+        """Tell a producer how far a reader has come."""
+        ...

@@ -1,0 +1,9 @@
+"""Links between meshes. README.md has the terms and the rules."""
+
+from meshfold.mesh.sites.folder import LinkFolder
+from meshfold.mesh.sites.invitation import invite, join
+from meshfold.mesh.sites.link import run_link
+from meshfold.mesh.sites.report import status, verify
+from meshfold.mesh.sites.rules import Budget, Rules
+
+__all__ = ("Budget", "LinkFolder", "Rules", "invite", "join", "run_link", "status", "verify")

@@ -1,0 +1,209 @@
+"""`Endpoint`: the protocol of one end of a link. It takes messages and times, and returns messages."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.sites.journal import LANES_MAX, Journal
+from meshfold.mesh.sites.messages import (
+    WINDOW_BYTES,
+    Data,
+    Message,
+    Offer,
+    Ping,
+    Receipt,
+    Signed,
+    decode,
+    encode,
+)
+from meshfold.mesh.sites.receiver import Receiver
+from meshfold.mesh.sites.rules import Rules
+from meshfold.mesh.sites.sender import Sender
+from meshfold.security.tunnel import HELLO, Tunnel, check_statement
+
+__all__ = ("SILENT_INTERVALS", "Endpoint", "Now")
+
+#: Intervals of silence after which an end asks for the other, and after which that counts as away.
+PING_INTERVALS: Final = 10
+SILENT_INTERVALS: Final = 30
+#: Hellos that are answered in `PING_INTERVALS`, so that replayed ones cannot use up the budget.
+GREETINGS_MAX: Final = 8
+#: Replies that wait for `poll`.
+REPLIES_MAX: Final = 4 * LANES_MAX
+#: The part of the budget and of the window that routes without priority may use, if others have priority.
+ORDINARY_SHARE: Final = 0.8
+
+
+class Now(NamedTuple):
+    """The wall clock dates parcels and the budget's periods. The monotonic clock runs the timers."""
+
+    wall_ms: int
+    mono_ms: int
+
+
+class Endpoint:
+    """Copies the outgoing lanes of a journal to the other end, and fills its incoming ones.
+
+    :param may_leave: whether a route may be sent now
+    :param refusal: says why a route may not enter now; empty if it may
+    :param new_id: returns 8 random bytes
+    """
+
+    def __init__(
+        self,
+        tunnel: Tunnel,
+        journal: Journal,
+        rules: Rules,
+        *,
+        may_leave: Callable[[str], bool],
+        refusal: Callable[[str], str],
+        new_id: Callable[[], bytes],
+    ) -> None:
+        self._tunnel, self._journal, self._rules = tunnel, journal, rules
+        self._may_leave, self._refusal, self._new_id = may_leave, refusal, new_id
+        self._totals = journal.totals
+        self._out: list[bytes] = []
+        self._greeted_ms: deque[int] = deque(maxlen=GREETINGS_MAX)
+        self._prune_ms = 0
+        self._begin()
+
+    def _begin(self) -> None:
+        """Assume nothing about the other end: it may have started with another journal."""
+        self._senders: dict[str, Sender] = {}
+        self._receiver = Receiver(self._journal, self._rules.keep_bytes, self._refusal)
+        self._present_until_ms = self._call_ms = self._calls = 0
+
+    def receive(self, message: bytes, now: Now) -> None:
+        """Take any bytes from the path. Invalid ones are counted by reason, and change nothing else."""
+        try:
+            if len(self._out) >= REPLIES_MAX:
+                raise FrameRejected("limit", "too many replies wait")
+            if message.startswith(HELLO):
+                self._greet(message, now)
+                return
+            self._take(decode(self._tunnel.open(message)), now)
+        except FrameRejected as error:
+            self._totals.rejected[error.reason] = self._totals.rejected.get(error.reason, 0) + 1
+            return
+        self._totals.received_bytes += len(message)
+        self._totals.heard_ms, self._calls = now.wall_ms, 0
+        self._call_ms = now.mono_ms + PING_INTERVALS * self._rules.interval_ms
+        self._present_until_ms = now.mono_ms + SILENT_INTERVALS * self._rules.interval_ms
+
+    def _greet(self, hello: bytes, now: Now) -> None:
+        share, greeted = self._tunnel.peer_share, self._greeted_ms
+        reply = self._tunnel.greet(hello)
+        if share != self._tunnel.peer_share:
+            self._begin()
+            greeted.clear()
+        since_ms = now.mono_ms - PING_INTERVALS * self._rules.interval_ms
+        if reply is not None and (len(greeted) < GREETINGS_MAX or greeted[0] < since_ms):
+            greeted.append(now.mono_ms)
+            self._emit(reply)
+
+    def _take(self, message: Message, now: Now) -> None:
+        if isinstance(message, Data):
+            self._receiver.take(message, now.wall_ms)
+        elif isinstance(message, Signed):
+            self._take_checkpoint(message.statement, now)
+        elif not isinstance(message, Ping):
+            raise FrameRejected("unsigned", "a checkpoint without a signature")
+        elif not message.answer:
+            self._send(Ping(answer=True))
+
+    def _take_checkpoint(self, statement: bytes, now: Now) -> None:
+        assert self._tunnel.peer is not None
+        checkpoint = decode(check_statement(self._tunnel.id, self._tunnel.peer, statement))
+        if isinstance(checkpoint, Offer):
+            self._sign(self._receiver.answer(checkpoint, statement, now.wall_ms))
+        elif isinstance(checkpoint, Receipt):
+            for sender in self._senders.values():
+                if sender.lane.id == checkpoint.lane:
+                    sender.take(checkpoint, statement, now.wall_ms)
+        else:
+            raise FrameRejected("kind", "a statement that is not a checkpoint")
+
+    def poll(self, now: Now, *, online: bool = True) -> list[bytes]:
+        """Commit the journal, and return the messages to send. Call it after changes, and at least once in each interval.
+
+        :param online: False while the path takes no messages; none are returned then
+        """
+        rules = self._rules
+        self._renew_budget(now)
+        if now.mono_ms >= self._prune_ms:
+            self._prune_ms = now.mono_ms + rules.interval_ms
+            for lane in self._journal.lanes:
+                self._journal.prune(lane, now.wall_ms - int(rules.keep_s * 1000), rules.keep_bytes)
+        if not online:
+            self._journal.commit()
+            return []
+        present = now.mono_ms < self._present_until_ms
+        if now.mono_ms >= self._call_ms:
+            self._calls = min(self._calls + 1, PING_INTERVALS)
+            self._call_ms = now.mono_ms + self._calls * rules.interval_ms
+            if not present:
+                self._emit(self._tunnel.hello())
+            if self._tunnel.peer is not None:
+                self._send(Ping(answer=False))
+        if present:
+            senders = self._allowed_senders()
+            self._send_parcels(senders)
+            for sender in senders:
+                self._sign(sender.offer(now.mono_ms, rules.interval_ms))
+        self._journal.commit()
+        out, self._out = self._out, []
+        return out
+
+    def _renew_budget(self, now: Now) -> None:
+        budget, totals = self._rules.budget, self._totals
+        if budget is None:
+            totals.spent_bytes = 0
+        elif (period := now.wall_ms // 1000 // budget.period_s) != totals.period:
+            # What exceeded the budget is taken from the next periods. A clock that is set back gives nothing.
+            earned = max(0, period - totals.period) * budget.size_bytes
+            totals.period, totals.spent_bytes = period, max(0, totals.spent_bytes - earned)
+
+    def _allowed_senders(self) -> list[Sender]:
+        for route, lane in self._journal.outgoing.items():
+            if route not in self._senders:
+                self._senders[route] = Sender(self._journal, lane, self._new_id)
+        return [sender for route, sender in self._senders.items() if self._may_leave(route)]
+
+    def _send_parcels(self, senders: list[Sender]) -> None:
+        """Send by priority. Lanes of the same priority take turns."""
+        rules, totals = self._rules, self._totals
+        in_flight = sum(sender.in_flight_bytes for sender in senders)
+
+        def rank_of(sender: Sender) -> int:
+            return rules.rank(sender.lane.route)
+
+        for rank, equals in groupby(sorted(senders, key=rank_of), rank_of):
+            share, turns = ORDINARY_SHARE if 0 < rank == len(rules.priority) else 1, deque(equals)
+            while turns and (rules.budget is None or totals.spent_bytes < share * rules.budget.size_bytes):
+                sender = turns.popleft()
+                if (found := sender.next(room=in_flight < share * WINDOW_BYTES)) is None:
+                    continue
+                data, repair = found
+                size_bytes = self._send(data)
+                in_flight += size_bytes
+                totals.repair_bytes += size_bytes if repair else 0
+                totals.frame_bytes += 0 if repair else len(data.parcel.frames)
+                turns.append(sender)
+                self._senders[sender.lane.route] = self._senders.pop(sender.lane.route)
+
+    def _sign(self, checkpoint: Offer | Receipt | None) -> None:
+        if checkpoint is not None:
+            self._send(Signed(self._tunnel.sign(encode(checkpoint))))
+
+    def _send(self, message: Message) -> int:
+        return self._emit(self._tunnel.seal(encode(message)))
+
+    def _emit(self, message: bytes) -> int:
+        self._out.append(message)
+        self._totals.sent_bytes += len(message)
+        self._totals.spent_bytes += len(message) if self._rules.budget else 0
+        return len(message)

@@ -1,0 +1,97 @@
+"""`LinkFolder`: the files of one end of a link, in `links/SITE` of a state folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.mesh.files import read_named, write_private
+from meshfold.mesh.folders import FolderLock
+from meshfold.mesh.sites.names import link_node
+from meshfold.mesh.sites.rules import Rules
+from meshfold.security.tunnel import Card
+
+__all__ = ("LinkFolder", "Settings")
+
+FILE: Final = "link.json"
+FILE_BYTES_MAX: Final = 1024 * 1024
+
+
+class Settings(msgspec.Struct, forbid_unknown_fields=True):
+    """The content of `link.json`."""
+
+    relay: str
+    rules: Rules
+    secret: bytes
+    ours: Card
+    #: None until the invited site has connected
+    theirs: Card | None
+    #: when the invitation ends; None at the site that was invited
+    invited_until_ms: int | None
+
+    def __repr__(self) -> str:
+        return "Settings(REDACTED)"
+
+
+class LinkFolder:
+    """This site's end of the link to another one.
+
+    :param state_dir: the state folder of the mesh, or of the link's node if that has joined
+    :raises ConfigError: if `site` is not a valid name
+    """
+
+    def __init__(self, state_dir: Path, site: str) -> None:
+        self.site = site
+        #: the name of the node that runs it
+        self.node = link_node(site)
+        self.path = state_dir / "links" / site
+        self.journal = self.path / "journal.db"
+
+    @classmethod
+    def all(cls, state_dir: Path) -> list[LinkFolder]:
+        """Return the links of a state folder, by name."""
+        return [cls(state_dir, path.parent.name) for path in sorted(state_dir.glob(f"links/*/{FILE}"))]
+
+    def exists(self) -> bool:
+        """Return whether the link was created."""
+        return (self.path / FILE).exists()
+
+    def lock(self) -> FolderLock:
+        """Return the lock of whoever changes the folder."""
+        return FolderLock(self.path, f"link to {self.site}", fix="stop it first")
+
+    def read(self) -> Settings:
+        """Return the settings.
+
+        :raises ConfigError: if there is no such link, or its file is invalid
+        """
+        path = self.path / FILE
+        raw = read_named(
+            path, FILE_BYTES_MAX, "link", fix="create it with `meshfold link invite` or `meshfold link join`"
+        )
+        try:
+            return msgspec.json.decode(raw, type=Settings)
+        except msgspec.MsgspecError as error:
+            raise ConfigError(f"{path} is invalid: {error}", item=str(path)) from None
+
+    def write(self, settings: Settings) -> None:
+        """Replace the settings, durably. A running link does not notice it.
+
+        :raises OSError: if they cannot be written
+        """
+        write_private(self.path / FILE, msgspec.json.format(msgspec.json.encode(settings)))
+
+    def admit(self, settings: Settings, card: Card, now_ms: int) -> None:
+        """Return if a card is that of the other end. The first one that uses the invitation in time is saved as that.
+
+        :raises FrameRejected: with reason `time` or `member`
+        """
+        if settings.theirs is None:
+            if now_ms > (settings.invited_until_ms or 0):
+                raise FrameRejected("time", "the invitation has expired")
+            self.write(msgspec.structs.replace(settings, theirs=card))
+            settings.theirs = card
+        if card != settings.theirs:
+            raise FrameRejected("member", f"not the end of {self.site}")

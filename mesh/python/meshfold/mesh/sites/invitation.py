@@ -1,0 +1,138 @@
+"""Creates the two ends of a link. Neither step needs the network."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import time
+from typing import Annotated, Final
+
+import msgspec
+from meshfold.core.errors import ConfigError
+from meshfold.core.model.registry import Action
+from meshfold.mesh.context import Context
+from meshfold.mesh.enrolment import MemberFolder, enrol_locally
+from meshfold.mesh.enrolment.local_enrolment import IDENTITY_MS, grant_locally
+from meshfold.mesh.sites.folder import LinkFolder, Settings
+from meshfold.mesh.sites.names import link_node
+from meshfold.mesh.sites.rules import Rules
+from meshfold.mesh.transport.nats import check_urls
+from meshfold.security import Capability, Caveat, CaveatKind
+from meshfold.security.tunnel import Card
+
+__all__ = ("invite", "join")
+
+PREFIX: Final = "mflink1-"
+CHECK_BYTES: Final = 4
+#: A link may be away during any number of key rotations.
+_READING: Final = Action.META_READ | Action.PAYLOAD_OPEN | Action.REPLAY_READ
+_ALL_EPOCHS: Final = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)
+
+
+class _Token(msgspec.Struct, array_like=True):
+    site: str
+    relay: str
+    secret: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    card: Card
+    until_ms: int
+
+    def encode(self) -> str:
+        raw = msgspec.msgpack.encode(self)
+        return PREFIX + base64.urlsafe_b64encode(hashlib.sha256(raw).digest()[:CHECK_BYTES] + raw).decode()
+
+    @classmethod
+    def parse(cls, text: str) -> _Token:
+        try:
+            token = msgspec.msgpack.decode(
+                base64.urlsafe_b64decode(text[len(PREFIX) :])[CHECK_BYTES:], type=cls
+            )
+        except (ValueError, msgspec.MsgspecError):
+            token = None
+        if token is None or token.encode() != text:
+            raise ConfigError(
+                "this is not the token of a link",
+                fix="copy all that `meshfold link invite` wrote",
+                item="token",
+            )
+        return token
+
+
+def invite(
+    context: Context, site: str, relay: str, rules: Rules, *, name: str | None = None, valid_s: float = 86_400
+) -> str:
+    """Create this mesh's end of a link, and return a secret token with which one other mesh can `join`.
+
+    If this machine has the mesh's issuer, the link's node is granted the routes that leave. An unused invitation is replaced.
+
+    :param site: what this mesh calls the other one
+    :param relay: URL of a NATS server that both can reach
+    :param name: what the other mesh calls this one; None takes the mesh's name
+    :param valid_s: seconds within which the two ends must meet for the first time
+    :raises ConfigError: if a name or the URL is invalid, the link exists, or this folder cannot run its node
+    :raises OSError: if the folder cannot be written
+    """
+    name, secret, until_ms = name or context.mesh, os.urandom(32), int((time.time() + valid_s) * 1000)
+    link_node(name)
+    card = _create(context, LinkFolder(context.state_dir, site), relay, rules, secret, None, until_ms)
+    return _Token(name, relay, secret, card, until_ms).encode()
+
+
+def join(
+    context: Context, token: str, rules: Rules, *, site: str | None = None, relay: str | None = None
+) -> LinkFolder:
+    """Create this mesh's end of the link that a token invites to. It grants as `invite` does.
+
+    :param site: what this mesh calls the inviting one, instead of the name in the token
+    :param relay: a URL instead of the one in the token, such as that of a leaf node
+    :raises ConfigError: if the token is invalid, expired or of this mesh; and as `invite`
+    :raises OSError: if the folder cannot be written
+    """
+    found = _Token.parse(token.strip())
+    if found.card.cluster == context.cluster:
+        raise ConfigError("this mesh made the token", fix="join at the other site", item="token")
+    if time.time() * 1000 > found.until_ms:
+        raise ConfigError(
+            "the token has expired", fix="invite again, or set this machine's clock", item="token"
+        )
+    folder = LinkFolder(context.state_dir, site or found.site)
+    _create(context, folder, relay or found.relay, rules, found.secret, found.card, None)
+    return folder
+
+
+def _create(
+    context: Context,
+    folder: LinkFolder,
+    relay: str,
+    rules: Rules,
+    secret: bytes,
+    theirs: Card | None,
+    until_ms: int | None,
+) -> Card:
+    check_urls(relay)
+    folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with folder.lock():
+        if folder.exists() and folder.read().theirs is not None:
+            fix = (
+                f"choose another name, or remove {folder.path} at this site and its counterpart at the other"
+            )
+            raise ConfigError(f"there is a link to {folder.site} already", fix=fix, item=folder.site)
+        card = _enrol(context, folder.node, rules)
+        folder.write(Settings(relay, rules, secret, card, theirs, until_ms))
+    return card
+
+
+def _enrol(context: Context, node: str, rules: Rules) -> Card:
+    now_ms = time.time_ns() // 1_000_000
+    if context.member == node:
+        enrolment = MemberFolder.open(context.state_dir).enrolment()
+    elif context.authority_dir is not None:
+        enrolment = enrol_locally(context, node, now_ms)
+        # One grant for each pattern, so that each can be revoked alone.
+        for pattern in rules.routes:
+            grant_locally(context, node, (Capability(_READING, pattern, _ALL_EPOCHS),), now_ms, IDENTITY_MS)
+    else:
+        fix = f"run it at a voter, or in the folder of a node that joined as {node}"
+        raise ConfigError(f"{context.member} cannot run this link", fix=fix, item=node)
+    trust = enrolment.trust
+    return Card(enrolment.keys.node_pub, trust.cluster, trust.identity_root, trust.grant_root)

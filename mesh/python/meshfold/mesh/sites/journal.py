@@ -1,0 +1,204 @@
+"""`Journal`: the parcels of one end of a link, and how far each lane has come, in SQLite."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Generator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.mesh.sites.messages import Mark, Parcel, encode
+
+__all__ = ("LANES_MAX", "Gap", "Journal", "Lane", "Totals", "open_journal")
+
+#: Routes in each direction.
+LANES_MAX: Final = 256
+#: Parcels of one lane that one call of `prune` removes.
+PRUNED_MAX: Final = 1024
+_SETUP: Final = """
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = FULL;
+PRAGMA fullfsync = ON;
+PRAGMA journal_size_limit = 33554432;
+CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
+CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
+CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
+"""
+
+
+class Gap(NamedTuple):
+    """Parcels that the sender gave up: those after a mark, up to the floor of its signed offer."""
+
+    after: Mark
+    offer: bytes
+
+
+class Lane(msgspec.Struct):
+    """One route in one direction. The journal has its parcels after `floor`, up to `head`."""
+
+    key: int
+    route: str
+    outgoing: bool
+    #: names one hash chain; the sender chooses another if the ends disagree
+    id: bytes
+    latest: bool
+    floor: Mark = Mark()
+    head: Mark = Mark()
+    #: the last signed checkpoint of the other end, its head, and when it came
+    statement: bytes = b""
+    theirs: Mark = Mark()
+    stated_ms: int = 0
+    #: the highest number that was sent
+    sent: int = 0
+    #: events in gaps, and the last gaps
+    missed: int = 0
+    gaps: list[Gap] = []
+    #: parcels that are in this mesh's store (incoming), or were acknowledged to their producers (outgoing)
+    done: int = 0
+    #: the generation of that store (incoming), or the position in it (outgoing)
+    place: bytes = b""
+    #: events that the sender's store had lost, or that could not be verified, before they came into the lane
+    skipped: int = 0
+    #: why the receiver takes nothing
+    refused: str = ""
+
+
+class Totals(msgspec.Struct):
+    """The figures of one end, over all its runs."""
+
+    #: everything that was sent, the frames in it that were sent for the first time, and the messages that were repairs
+    sent_bytes: int = 0
+    frame_bytes: int = 0
+    repair_bytes: int = 0
+    received_bytes: int = 0
+    #: how often the ends disagreed about a lane, and how often a route was put into a store that had lost data
+    resets: int = 0
+    refills: int = 0
+    #: refused messages by reason
+    rejected: dict[str, int] = {}
+    #: the number of the budget's period, and the bytes sent in it
+    period: int = 0
+    spent_bytes: int = 0
+    heard_ms: int = 0
+    problems: dict[str, str] = {}
+
+
+class Journal:
+    """Changes become durable together, at `commit`. After an error it must be opened again."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+        db.executescript(_SETUP)
+        # A reader sees one moment, while the link goes on.
+        db.execute("BEGIN")
+        self._saved: dict[int, bytes] = dict(db.execute("SELECT key, state FROM lanes").fetchall())
+        lanes = [msgspec.msgpack.decode(state, type=Lane) for state in self._saved.values()]
+        self.outgoing = {lane.route: lane for lane in lanes if lane.outgoing}
+        self.incoming = {lane.route: lane for lane in lanes if not lane.outgoing}
+        (self._saved[0],) = db.execute("SELECT state FROM totals").fetchone() or (encode(Totals()),)
+        self.totals = msgspec.msgpack.decode(self._saved[0], type=Totals)
+
+    @property
+    def lanes(self) -> list[Lane]:
+        """The lanes of both directions."""
+        return [*self.outgoing.values(), *self.incoming.values()]
+
+    def add_lane(self, route: str, lane_id: bytes, *, outgoing: bool, latest: bool) -> Lane:
+        """Return a new, empty lane."""
+        lane = Lane(len(self.lanes) + 1, route, outgoing, lane_id, latest)
+        (self.outgoing if outgoing else self.incoming)[route] = lane
+        return lane
+
+    def append(self, lane: Lane, parcel: Parcel, at_ms: int) -> None:
+        """Add a parcel behind the head."""
+        head = lane.head.after(parcel)
+        row = lane.key, head.parcels, at_ms, encode(head), encode(parcel)
+        self._db.execute("INSERT OR REPLACE INTO parcels VALUES (?, ?, ?, ?, ?)", row)
+        lane.head = head
+
+    def _row(self, query: str, lane: Lane, number: int) -> tuple[bytes, int]:
+        row: tuple[bytes, int] | None = self._db.execute(query, (lane.key, number)).fetchone()
+        if row is None:
+            raise sqlite3.DatabaseError(f"parcel {number} of {lane.route} is missing")
+        return row
+
+    def parcel(self, lane: Lane, number: int) -> Parcel:
+        """Return a parcel after the floor."""
+        row = self._row("SELECT parcel, at_ms FROM parcels WHERE lane = ? AND number = ?", lane, number)
+        return msgspec.msgpack.decode(row[0], type=Parcel)
+
+    def entry(self, lane: Lane, number: int) -> tuple[Mark, int]:
+        """Return the mark of a parcel after the floor, and when it was added."""
+        row = self._row("SELECT mark, at_ms FROM parcels WHERE lane = ? AND number = ?", lane, number)
+        return msgspec.msgpack.decode(row[0], type=Mark), row[1]
+
+    def contradicts(self, lane: Lane, mark: Mark) -> bool:
+        """Return whether this end has another mark at that place."""
+        if lane.floor.parcels < mark.parcels <= lane.head.parcels:
+            return mark != self.entry(lane, mark.parcels)[0]
+        return mark.parcels == lane.floor.parcels and mark != lane.floor
+
+    def restart(self, lane: Lane, floor: Mark) -> None:
+        """Remove all parcels of a lane, and go on from a mark."""
+        self._db.execute("DELETE FROM parcels WHERE lane = ?", (lane.key,))
+        lane.floor, lane.head, lane.done = floor, floor, floor.parcels
+
+    def rechain(self, lane: Lane) -> None:
+        """Compute the marks anew from the parcels. Otherwise the ends could never agree about a damaged one."""
+        last, lane.head = lane.head.parcels, lane.floor
+        for number in range(lane.floor.parcels + 1, last + 1):
+            self.append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
+
+    def prune(self, lane: Lane, before_ms: int, keep_bytes: int) -> None:
+        """Remove the oldest parcels beyond the limits. Only its age removes an undelivered one, and only at the sender."""
+        # The receiver keeps its last parcel, whose voucher the next one may refer to.
+        last = lane.head.parcels if lane.outgoing else min(lane.done, lane.head.parcels - 1)
+        for number in range(lane.floor.parcels + 1, min(last, lane.floor.parcels + PRUNED_MAX) + 1):
+            mark, at_ms = self.entry(lane, number)
+            delivered = not lane.outgoing or number <= lane.theirs.parcels
+            excess = delivered and lane.head.size_bytes - lane.floor.size_bytes > keep_bytes
+            if not excess and (lane.latest or at_ms >= before_ms):
+                return
+            self._db.execute("DELETE FROM parcels WHERE lane = ? AND number = ?", (lane.key, number))
+            lane.floor = mark
+
+    def commit(self) -> None:
+        """Write all changes to the disk, those of lanes and totals too."""
+        for lane in self.lanes:
+            self._save("INSERT OR REPLACE INTO lanes VALUES (?, ?)", lane.key, encode(lane))
+        self._save("INSERT OR REPLACE INTO totals VALUES (?, ?)", 0, encode(self.totals))
+        self._db.commit()
+
+    def _save(self, query: str, key: int, state: bytes) -> None:
+        if self._saved.get(key) != state:
+            self._db.execute(query, (key, state))
+            self._saved[key] = state
+
+
+@contextlib.contextmanager
+def open_journal(path: Path) -> Generator[Journal]:
+    """Open or create a journal. What is not committed at the end of the block is discarded.
+
+    :raises StoreUnavailable: if the disk is full or fails, also within the block
+    :raises StoreDamaged: if the file is damaged
+    """
+    try:
+        # Opening and closing an existing file would release the locks that SQLite holds on it in this process.
+        with contextlib.suppress(OSError):
+            path.touch(mode=0o600, exist_ok=False)
+        with contextlib.closing(sqlite3.connect(path)) as db:
+            yield Journal(db)
+    except sqlite3.OperationalError as error:
+        because = "full" if error.sqlite_errorcode == sqlite3.SQLITE_FULL else "unsure"
+        raise StoreUnavailable(
+            f"{path} cannot be used: {error}",
+            fix="make room, or check the disk",
+            path=str(path),
+            because=because,
+        ) from None
+    except (sqlite3.DatabaseError, msgspec.DecodeError) as error:
+        fix = "remove it; the link fills it again from this mesh's store and from the other site"
+        raise StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=str(path), offset=0) from None

@@ -1,0 +1,37 @@
+"""The names that another site has in this mesh."""
+
+from __future__ import annotations
+
+import re
+
+from meshfold.core import Address, Route, Schema
+from meshfold.core.errors import ConfigError
+from meshfold.core.model.address import TOKEN_BYTES_MAX, escape_token
+from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
+
+__all__ = ("link_node", "mirror_of")
+
+
+def link_node(site: str) -> str:
+    """Return the name of the node that runs the link to a site.
+
+    :raises ConfigError: if that is not the name of a site
+    """
+    if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,31}", site):
+        raise ConfigError(
+            f"{site!r} is not the name of a site", fix="use up to 32 of a-z, 0-9 and -", item="site"
+        )
+    return LINK_PREFIX + site
+
+
+def mirror_of(address: Address, site: str) -> Route[bytes]:
+    """Return the route that stores what a site sent of one of its routes. Grants on it decide who may read that.
+
+    `press-4/oil/bar` of `oslo` is in `link-oslo/press-4/oil_2fbar`. Where that would be too long or ambiguous, the last token is a
+    hash of the address.
+    """
+    slash = escape_token("/")
+    stream = address.family + slash + address.stream
+    if len(stream) > TOKEN_BYTES_MAX or stream.count(slash) > 1 or address.short == address.text:
+        stream = address.digest[:16].hex()
+    return Route(Address("read", "logical", link_node(site), address.owner, stream, "meta"), Schema.bytes())

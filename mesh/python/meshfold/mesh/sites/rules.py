@@ -1,0 +1,102 @@
+"""`Rules`: what one site lets leave and enter over a link, and how much."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.mesh.durable.messages import SIZE_BYTES, SIZE_BYTES_MIN
+from meshfold.security.capability import check_pattern, pattern_covers
+
+__all__ = ("Budget", "Rules", "covered", "parse_size")
+
+_UNITS: Final = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
+_PERIODS_S: Final = {"s": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
+INTERVAL_S_MIN: Final = 0.05
+INTERVAL_S_MAX: Final = 3600
+
+
+def parse_size(text: str) -> int:
+    """Return the bytes of a size such as `2GB`.
+
+    :raises ConfigError: if it is none
+    """
+    found = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(\w+)", text)
+    if found is None or found[2] not in _UNITS:
+        raise ConfigError(
+            f"{text!r} is not a size", fix=f"write a number and one of {', '.join(_UNITS)}", item=text
+        )
+    return int(float(found[1]) * _UNITS[found[2]])
+
+
+def covered(patterns: Iterable[str], address: str) -> bool:
+    """Return whether one of the patterns matches a full address."""
+    return any(pattern_covers(pattern, address) for pattern in patterns)
+
+
+class Budget(msgspec.Struct, frozen=True):
+    """Bytes that a site sends in each period. Periods are counted from 1970, so a day begins at midnight UTC."""
+
+    size_bytes: int
+    period_s: int
+
+    @classmethod
+    def parse(cls, text: str) -> Budget:
+        """Return the budget of a text such as `2GB/day`.
+
+        :raises ConfigError: if it is none
+        """
+        size, _, period = text.partition("/")
+        if period not in _PERIODS_S:
+            raise ConfigError(
+                f"{text!r} is not a budget", fix=f"write SIZE/{'|'.join(_PERIODS_S)}", item=text
+            )
+        return cls(parse_size(size), _PERIODS_S[period])
+
+
+class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The rules of one end. Patterns are those of grants, such as `read.logical.press-4.>`.
+
+    :raises ConfigError: if a pattern or a number is invalid
+    """
+
+    #: the durable routes that leave
+    routes: tuple[str, ...] = ()
+    #: the routes that may enter
+    accept: tuple[str, ...] = (">",)
+    #: the routes that are sent first, in this order
+    priority: tuple[str, ...] = ()
+    budget: Budget | None = None
+    #: how long events wait for the other site, and how long arrived ones are kept
+    keep_s: float = 30 * 86_400
+    #: the space of each route in the journal, and of each arriving route at the broker
+    keep_bytes: int = SIZE_BYTES
+    #: the time between two checkpoints
+    interval_s: float = 1.0
+
+    def __post_init__(self) -> None:
+        for pattern in (*self.routes, *self.accept, *self.priority):
+            try:
+                check_pattern(pattern)
+            except FrameRejected:
+                fix = "write a full address, or its first tokens and >"
+                raise ConfigError(f"{pattern!r} is not a pattern", fix=fix, item=pattern) from None
+        if not (0 < self.keep_s <= 1e10 and SIZE_BYTES_MIN <= self.keep_bytes <= 2**50):
+            raise ConfigError("a link keeps events for some time, and at least 1MiB of them", item="keep")
+        if not INTERVAL_S_MIN <= self.interval_s <= INTERVAL_S_MAX:
+            raise ConfigError(f"the interval is from {INTERVAL_S_MIN} to {INTERVAL_S_MAX} s", item="interval")
+        if self.budget is not None and min(self.budget.size_bytes, self.budget.period_s) < 1:
+            raise ConfigError("a budget needs a size and a period above 0", item="budget")
+
+    @property
+    def interval_ms(self) -> int:
+        """`interval_s` in ms."""
+        return int(self.interval_s * 1000)
+
+    def rank(self, address: str) -> int:
+        """Return the place of a route in `priority`; its length for a route without priority."""
+        places = (place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address))
+        return next(places, len(self.priority))

@@ -1,0 +1,192 @@
+"""The protocol of links on a simulated path. LINK_SEEDS sets the number of seeds."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+
+import pytest
+from linking import MARKER, SECRET, End, Simulation
+from meshfold.mesh.sites import Budget, Rules
+from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, Signed, decode, encode
+from meshfold.security.tunnel import check_statement, link_id
+
+SEEDS = [
+    pytest.param(seed, marks=[pytest.mark.slow] if seed else [])
+    for seed in range(int(os.environ.get("LINK_SEEDS", "5")))
+]
+
+
+def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
+    rng, down = sim.rng, 0
+    sim.disorder = 0.03
+    for _ in range(steps):
+        down = rng.choice((2, 40, steps // 8)) if not down and rng.random() < 0.01 else max(0, down - 1)
+        sim.loss = 1.0 if down else 0.05
+        for end in sim.ends:
+            if rng.random() < 0.15:
+                end.publish(rng.choice("xy"), rng.randrange(8000, 24_000))
+            if rng.random() < (0.02 if backups else 0.002):
+                end.restart(from_backup=backups and rng.random() < 0.5)
+        sim.step()
+        if backups and rng.random() < 0.02:
+            end = rng.choice(sim.ends)
+            end.db.backup(end.backup)
+    sim.settle()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_72_hours_of_outages_loss_disorder_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
+    with closing(Simulation(seed, Rules(interval_s=60))) as sim:
+        run_with_faults(sim, 72 * 60, backups=False)
+        assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
+        for end in sim.ends:
+            totals = end.journal.totals
+            original = sum(lane.head.size_bytes for lane in end.journal.outgoing.values())
+            assert totals.repair_bytes and not totals.resets
+            assert totals.frame_bytes == original
+            assert totals.sent_bytes - totals.repair_bytes < 1.1 * original
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_journals_that_are_lost_or_rolled_back_are_repaired(seed: int) -> None:
+    with closing(Simulation(seed, Rules())) as sim:
+        run_with_faults(sim, 500, backups=True)
+        for sender, receiver in (sim.ends, sim.ends[::-1]):
+            # Readers skip what is stored twice.
+            assert {
+                route: list(dict.fromkeys(got)) for route, got in receiver.stored.items()
+            } == sender.published
+
+
+def test_a_sender_that_went_another_way_after_a_rollback_begins_a_new_chain() -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.a.publish("x")
+        sim.settle()
+        sim.a.db.backup(sim.a.backup)
+        sim.a.publish("x")
+        sim.settle()
+        sim.a.restart(from_backup=True)
+        sim.a.published["x"][1] = other = Parcel(1, b"voucher", b"other frames")
+        sim.settle()
+        assert sim.b.stored["x"][-1] == other
+        assert sim.a.journal.totals.resets == sim.b.journal.totals.resets == 1
+
+
+def test_a_slow_path_causes_no_repairs() -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.delay_steps = 12
+        for _ in range(100):
+            sim.a.publish("x")
+            sim.step()
+        sim.settle()
+        assert sim.a.journal.totals.repair_bytes == 0
+
+
+def test_the_budget_survives_a_restart_and_keeps_room_for_priority() -> None:
+    with closing(
+        Simulation(0, Rules(priority=("orders.>",), budget=Budget.parse("1MB/hour"), interval_s=10))
+    ) as sim:
+        for _ in range(120):
+            sim.a.publish("bulk", 10_000)
+        sim.step(50)
+        sim.a.restart()
+        sim.a.publish("orders.new")
+        sim.step(300)
+        assert len(sim.b.stored["orders.new"]) == 1
+        assert 75 < len(sim.b.stored["bulk"]) <= 80
+        assert sim.a.journal.totals.sent_bytes < 1_000_000
+        sim.settle()
+
+
+def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None:
+    with closing(Simulation(0, Rules(keep_s=200))) as sim:
+        sim.a.publish("x")
+        sim.settle()
+        sim.loss = 1.0
+        for _ in range(3):
+            sim.a.publish("x")
+        sim.step(250)
+        sim.a.publish("x")
+        sim.settle()
+        lane = sim.b.journal.incoming["x"]
+        assert sim.b.stored["x"] == sim.a.published["x"][::4]
+        assert lane.missed == sim.a.journal.outgoing["x"].missed == 30
+        (gap,) = lane.gaps
+        offer = decode(check_statement(link_id(SECRET), sim.a.card, gap.offer))
+        assert isinstance(offer, Offer) and (gap.after.events, offer.floor.events) == (10, 40)
+
+
+@pytest.mark.parametrize("side", [0, 1])
+def test_either_side_stops_a_route_at_once_and_the_others_go_on(side: int) -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.a.publish("x")
+        sim.settle()
+        sim.ends[side].denied.add("x")
+        for route in "xxxxxy":
+            sim.a.publish(route, 600_000)
+        sim.step(30)
+        assert (len(sim.b.stored["x"]), len(sim.b.stored["y"])) == (1, 1)
+        sim.ends[side].denied.clear()
+        sim.settle()
+        assert sim.b.stored == sim.a.published
+
+
+def test_a_relay_reads_and_alters_nothing_in_10000_attempts() -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        rng = sim.rng
+        for step in range(200):
+            rng.choice(sim.ends).publish("x")
+            if step % 50 == 49:
+                rng.choice(sim.ends).restart()
+            sim.step()
+            for _ in range(50):
+                # The last messages have not arrived yet.
+                real, other = rng.choice(sim.seen[-4:]), rng.choice(sim.seen)
+                at = rng.randrange(len(real))
+                flipped = real[:at] + bytes([real[at] ^ 1 << rng.randrange(8)]) + real[at + 1 :]
+                forged = rng.choice(
+                    (
+                        flipped,
+                        real[:at],
+                        real + b"\0",
+                        real[:at] + other[at:],
+                        real[:12] + rng.randbytes(at),
+                        other,
+                    )
+                )
+                victim = rng.choice(sim.ends)
+                before = sum(victim.journal.totals.rejected.values())
+                victim.endpoint.receive(forged, sim.now)
+                assert sum(victim.journal.totals.rejected.values()) == before + 1 or forged in sim.seen
+        sim.settle()
+        assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
+        wire = b"".join(sim.seen)
+        assert not any(secret in wire for secret in (MARKER, SECRET, sim.a.card.node_pub, sim.b.card.cluster))
+
+
+def test_the_secret_of_a_used_token_does_not_replace_the_other_end() -> None:
+    with closing(Simulation(0, Rules())) as sim, closing(Simulation(1, Rules())) as thieves:
+        sim.a.publish("x")
+        thief: End = thieves.a
+        thief.peer, ends, sim.ends = sim.a.card, sim.ends, (sim.a, thief)
+        sim.step(50)
+        sim.ends = ends
+        assert not thief.stored and sim.a.journal.totals.rejected["member"]
+        sim.settle()
+
+
+def test_impossible_checkpoints_of_the_other_end_are_refused() -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.settle()
+        sim.a.journal.totals.rejected.clear()
+        huge, tunnel = Offer(bytes(8), 1, "x", False, Mark(2**62), Mark()), sim.b.tunnel
+        for message in (
+            Receipt(bytes(8), 1, Mark()),
+            Signed(b"short"),
+            Signed(tunnel.sign(encode(huge))),
+            [3, 1],
+        ):
+            sim.a.endpoint.receive(tunnel.seal(encode(message)), sim.now)
+        assert sim.a.journal.totals.rejected == {"unsigned": 1, "sig": 1, "limit": 1, "decode": 1}
+        assert not sim.a.journal.lanes
