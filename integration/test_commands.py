@@ -182,6 +182,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "queue redrive",
         "queue show",
         "recover",
+        "route purge",
         "trace",
     }
 )

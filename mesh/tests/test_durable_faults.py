@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import shutil
@@ -17,6 +18,7 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable
 from meshfold.core.model.registry import Action
+from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.durable import Retention, outgoing
@@ -112,6 +114,33 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
             edge.share(COUNTS, contract="at_least_once")
             await eventually(lambda: len(seen) == 3)
         assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
+
+
+async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose(node: Node, *numbers: int) -> None:
+        subscribe, count = node.transport.subscribe, itertools.count(1)
+
+        async def lossy(subject: str, handler: MessageHandler) -> object:
+            def receive(message: Message) -> None:
+                if not message.data or next(count) not in numbers:
+                    handler(message)
+
+            return await subscribe(subject, receive)
+
+        monkeypatch.setattr(node.transport, "subscribe", lossy)
+
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("reader") as reader:
+        lose(edge, 2)
+        shared = edge.share(COUNTS, contract="at_least_once")
+        for number in range(4):
+            await store(edge, shared, [number])
+        # One in the middle, and then the last one, which only a heartbeat reveals.
+        lose(reader, 4, 7)
+        seen, bridge = collect(reader), reader.read(COUNTS, since="first")
+        await eventually(lambda: len(seen) == 4)
+        assert values(seen) == [0, 1, 2, 3] and bridge.counters["duplicates"] >= 1
 
 
 async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalMesh, tmp_path: Path) -> None:
