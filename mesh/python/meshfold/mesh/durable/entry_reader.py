@@ -119,25 +119,25 @@ class EntryReader:
         self.caught_up = False
         #: the answer that created the present consumer
         self.following = Following(0)
-        #: why there is no consumer at the moment
-        self.trouble: MeshfoldError | None = None
 
     async def open(self) -> None:
         """Get a consumer if there is none. It tries until the broker and a voter answer.
 
         :raises MeshfoldError: what `create` raises, unless a retry can help
         """
+        problems, subject = self._runtime.problems, f"consumer {id(self)}"
         pause_s = RETRY_S
         while self._consumer is None:
             try:
                 await self._open()
-                self.trouble = None
             except MeshfoldError as error:
-                self.trouble = error
                 if not error.retryable:
                     raise
+                problems.report(subject, f"a reader of the store waits: {error}")
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
+            finally:
+                problems.clear(subject)
 
     async def _open(self) -> None:
         await self.close()

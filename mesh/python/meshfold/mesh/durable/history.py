@@ -87,6 +87,8 @@ class HistoryRead(DurableRead):
                     await self._mark_running()
                     jobs.append(self._loop.create_task(self._save_regularly()))
             await self._seek(follower)
+            if self.options.name is not None and not self._in_cut and self._unsaved is None:
+                self._propose()
             await self._follow(follower)
         finally:
             await end_jobs(jobs)

@@ -166,8 +166,8 @@ class DurableShare(Bridge):
     async def _compact(self, snapshots: Snapshots) -> None:
         await self.outbox.until(lambda: self._sender.started)
         while True:
-            await self._attempt("snapshot", snapshots.write_if_due)
-            await asyncio.sleep(CONFIRM_S)
+            done = await self._attempt("snapshot", snapshots.write_if_due)
+            await asyncio.sleep(CONFIRM_S if done else 3 * IDLE_S)
 
     async def _check_token(self) -> None:
         token = self.options.token

@@ -117,13 +117,9 @@ class StreamKeeper:
         runtime, loop = self._runtime, self._runtime.loop
 
         async def create(inbox: str, after: Anchor) -> Following:
-            try:
-                if self.current is ledger:
-                    async with self.checked(None):
-                        pass
-            except MeshfoldError as error:
-                self._report(error)
-                raise
+            if self.current is ledger:
+                async with self.checked(None):
+                    pass
             if self.current is not ledger:
                 raise StoreDamaged("the ledger was replaced")
             name = ledger.head.stream
