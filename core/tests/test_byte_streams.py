@@ -136,7 +136,7 @@ def test_r40_behind_templates_the_writer_stops_when_the_last_reader_has_left(net
     assert failure(net).startswith(StreamClosed.__name__)
 
 
-@pytest.mark.parametrize("how", ["raises", "forgets", "hangs"])
+@pytest.mark.parametrize("how", ["raises", "forgets", pytest.param("hangs", marks=pytest.mark.slow)])
 def test_r41_the_reader_gets_an_error_if_the_writer_dies(net: Network, how: str) -> None:
     over = threading.Event()
 

@@ -190,3 +190,12 @@ def test_r35_boxes_never_overlap(pairs: list[tuple[str, str]]) -> None:
         assert column >= 0 and 0 <= layout.top[box] <= layout.height - 50
         beside = [other for other, at in layout.column.items() if at == column and other != box]
         assert all(abs(layout.top[box] - layout.top[other]) > 50 for other in beside)
+
+
+def test_r35_the_manifest_and_the_diagram_of_a_graph_have_its_actors() -> None:
+    with desk() as net:
+        net.start()
+        assert "actor: desk/price" in net.graph.diagram()
+        assert not net.graph.plan(net.graph.manifest().encode()).changes
+        with pytest.raises(WiringError, match="start its network"):
+            Graph.load(net.graph.manifest())

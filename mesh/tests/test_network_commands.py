@@ -124,6 +124,22 @@ def test_r43_an_unsigned_pack_is_in_the_audit_log(meshfold: Command) -> None:
     assert json.loads(meshfold("pack ls --json"))["packs"] == []
 
 
+def test_commands_answer_in_json(meshfold: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    def document(line: str) -> Any:
+        return json.loads(meshfold(f"{line} --json"))
+
+    network_source(Path("units"))
+    key = document("pack key k")["key"]
+    assert document("pack key k") == {"key": key, "created": False}
+    monkeypatch.setenv("MESHFOLD_PACKS_TRUST", key)
+    assert document("pack build units --key k --out u")["signers"] == [key]
+    assert document("pack inspect u")["trusted"] and document("pack load u")["trusted"]
+    assert document("pack rm units@2.0.0") == {"removed": "units@2.0.0"}
+    assert document("network show units/scale.toml --as mermaid")["diagram"].startswith("flowchart")
+    Path("graph.json").write_text('{"processes": {"a": {"component": "tpl_split"}}}')
+    assert document("network import graph.json a.toml")["changes"] == ["a: tpl_split is now split()"]
+
+
 @pytest.mark.slow
 def test_r18_sigterm_drains_a_network_file(meshfold: Command) -> None:
     Path("desk.toml").write_text(

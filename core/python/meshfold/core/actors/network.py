@@ -631,7 +631,8 @@ class Network(Closing):
                 raise unknown("option", option, ActorOptions.__annotations__)
         given = {key: value for key, value in options.items() if value is not None}
         if isinstance(actor, NetworkTemplate):
-            given = {"use": actor.use, **given, "config": {**actor.config, **given.get("config", {})}}
+            given.setdefault("use", actor.use)
+            given["config"] = {**actor.config, **given.get("config", {})}
             actor = self._from_spec(actor.spec, f"{actor.use}: ", {"effects": self._effects})
         types = {port: schema_of(kind) for port, kind in given.pop("types", {}).items()}
         given["config"] = {

@@ -12,7 +12,7 @@ from meshfold.core.kernel.kernel import positive
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.links.link import Link
 from meshfold.core.links.tap import Tap
-from meshfold.core.model.policy import FlowPolicy, overflow_rule
+from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Contract, Overflow
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.pipeline import Pipeline
@@ -50,7 +50,7 @@ class Links:
     ) -> Tap:
         """Attach the sending end of a bridge: a queue that is read as encoded batches.
 
-        :param capacity: the number of events that may wait
+        :param capacity: the number of events that may wait. At most 64 with the credit class `bulk_payload` and `block`
         :param flow: its `overflow` is the rule for a full queue; the default is `drop_oldest`. `block` and `reject` make
             producers wait or fail, unless `backpressure` is `isolate`: then new events are dropped
         :param own: take only events that this graph published, not those received from other nodes
@@ -64,6 +64,8 @@ class Links:
                 item=r.text,
             )
         rule = _tap_rule(flow)
+        if flow is not None and (flow.credit_class, flow.overflow) == ("bulk_payload", "block"):
+            capacity = min(capacity, CREDIT_CLASSES["bulk_payload"].envelopes)
         queue = attach_queue(
             self._graph, r, f"tap {r.text}", "tap", positive(capacity), rule, False, on_ready, own
         )

@@ -62,7 +62,7 @@ def _picture(features: Features) -> _Picture:
     for info in sorted(operators(graph), key=lambda info: (info.name, info.id)):
         key = f"o {info.id}"
         steps = " | ".join(stage.kind for stage in info.stages) or "forward"
-        boxes[key] = (f"{info.label}: {steps}", "operator")
+        boxes[key] = (f"{info.label}: {info.name if info.label == 'actor' else steps}", "operator")
         lines |= {(f"r {r.address}", key) for r in (entry.route for entry in info.inputs)}
         outputs = [info.sink] if info.sink is not None else []
         lines |= {(key, f"r {r.address}") for r in [*outputs, *(output.route for output in info.sides)]}

@@ -380,7 +380,7 @@ def _references(manifest: Manifest, known: set[str]) -> None:
             check(f"{path}.sides[{number}].route", side.route)
             if not 0 <= side.stage < len(entry.stages):
                 raise refused(f"{path}.sides[{number}]", f"no stage {side.stage}")
-        if entry.sink is None and entry.observer is None:
+        if entry.sink is None and entry.observer is None and entry.label != "actor":
             raise refused(f"{path}.sink", f"operator {entry.name[:60]!r} has neither sink nor observer")
     for place, connection in enumerate(manifest.connections):
         check(f"connections[{place}].source", connection.source)

@@ -432,6 +432,12 @@ def _check_functions(plan: Plan) -> None:
     needed: Counter[str] = Counter()
     for entry in plan.add:
         if isinstance(entry, OperatorEntry):
+            if entry.label == "actor":
+                raise WiringError(
+                    f"manifest: the actor {entry.name[:60]} is not installed",
+                    fix="start its network first",
+                    item=entry.name,
+                )
             needed.update(name for stage in entry.stages for _, name in stage.functions)
             needed.update([entry.observer] if entry.observer is not None else [])
         if isinstance(entry, BindingEntry) and entry.reconcile is not None:

@@ -91,7 +91,8 @@ def write_manifest(features: Features) -> Manifest:
         [
             RouteEntry(
                 r.address,
-                r.schema.descriptor(),
+                # As it is read again: a default in a shape can be a tuple.
+                json.loads(json.dumps(r.schema.descriptor())),
                 r.secrecy,
                 r.shreddable,
                 _retention(graph, r),

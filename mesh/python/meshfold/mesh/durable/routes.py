@@ -67,7 +67,7 @@ class DurableRoutes:
             raise WiringError(
                 "a durable route drops no events", fix="use the overflow block or reject", item=route.text
             )
-        policy = FlowPolicy("propagate", None, "none", "queued", overflow)
+        policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
         # Readers of an earlier bridge do not ask again.
         is_first, beside = route.address not in self._bridges.outgoing, live(LIVE_FLOW)
         beside.on_demand = is_first

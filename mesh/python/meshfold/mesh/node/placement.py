@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold.core import Route
+from meshfold.core.actors.streams.frames import FRAMES
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
@@ -126,7 +127,8 @@ class NodePlacement:
     def _share(self, r: Route[Any], lossy: bool) -> Bridge:
         if lossy:
             return self._node.share(r, flow=FlowPolicy(backpressure="isolate", overflow="drop_oldest"))
-        flow = FlowPolicy(backpressure="propagate", overflow="block")
+        # Frames are large, so only a few may wait for the network.
+        flow = FlowPolicy("propagate", "bulk_payload" if r.schema.id == FRAMES.id else None, overflow="block")
         if not self._durable:
             return self._node.share(r, flow=flow)
         return self._node.share(

@@ -12,7 +12,9 @@ from meshfold.core.actors.reflow.settings import Settings
 __all__ = ("COMPONENTS", "INPUTS", "OUTPUTS", "Component")
 
 #: New names of ports, unless the template has a port of the old name.
-INPUTS: Final = dict.fromkeys(("input", "data", "values", "collection", "stream", "signal", "trigger"), "in")
+INPUTS: Final[dict[str, str]] = dict.fromkeys(
+    ("input", "data", "values", "collection", "stream", "signal", "trigger"), "in"
+)
 OUTPUTS: Final = {"metadata": "info"} | dict.fromkeys(
     ("output", "result", "stream", "signal", "trigger"), "out"
 )
