@@ -45,6 +45,15 @@ def subject_matches(pattern: str, subject: str) -> bool:
     return len(wanted) == len(given)
 
 
+def _index(pattern: str) -> str:
+    """The last token of a pattern that is no wildcard. Every subject that matches has it."""
+    return next((token for token in reversed(pattern.split(".")) if token not in ("*", ">")), "")
+
+
+def _indexes(subject: str) -> list[str]:
+    return list(dict.fromkeys(("", *subject.split("."))))
+
+
 @dataclass(frozen=True, slots=True)
 class SimFaults:
     """Faults on the way to a subscription. Probabilities from 0 to 1, delays in seconds."""
@@ -97,7 +106,8 @@ class SimBroker:
         self.max_payload_bytes = max_payload_bytes
         self.counts: Counter[str] = Counter()
         self._random = random.Random(seed)
-        self._subscriptions: list[_Subscription] = []
+        #: by `_index`, so that a message need not be compared with all
+        self._subscriptions: dict[str, list[_Subscription]] = {}
         self._clients: list[SimTransport] = []
         self._life = 0
         self._in_flight = 0
@@ -146,18 +156,19 @@ class SimBroker:
 
     def take(self, subscription: _Subscription) -> None:
         """Register a subscription."""
-        self._subscriptions.append(subscription)
+        self._subscriptions.setdefault(_index(subscription.subject), []).append(subscription)
 
     def forget(self, subscription: _Subscription) -> None:
         """Take a subscription away."""
         with contextlib.suppress(ValueError):
-            self._subscriptions.remove(subscription)
+            self._subscriptions[_index(subscription.subject)].remove(subscription)
 
     def route(self, message: Message) -> int:
         """Send one message on its way; return how many subscriptions it is for."""
         takers = [
             one
-            for one in self._subscriptions
+            for index in _indexes(message.subject)
+            for one in self._subscriptions.get(index, ())
             if one.open and one.client.connected and subject_matches(one.subject, message.subject)
         ]
         for taker in takers:
@@ -199,7 +210,8 @@ class SimBroker:
 
     def drop(self, client: SimTransport) -> None:
         """A client has gone."""
-        self._subscriptions = [one for one in self._subscriptions if one.client is not client]
+        for some in self._subscriptions.values():
+            some[:] = [one for one in some if one.client is not client]
         self._clients = [one for one in self._clients if one is not client]
 
     async def settle(self) -> None:
@@ -210,6 +222,8 @@ class SimBroker:
 
 class SimTransport:
     """A client of a `SimBroker`. See `meshfold.core.ports.Transport` for what its calls promise."""
+
+    narrow = congested = False
 
     def __init__(self, broker: SimBroker, name: str, permissions: Permissions, inbox_prefix: str) -> None:
         self.broker = broker
@@ -309,6 +323,11 @@ class SimTransport:
         self._check_open(f"publish on {subject}")
         self._send(subject, data, reply, dict(headers or {}))
         await asyncio.sleep(0)
+
+    def send(self, subject: str, data: bytes) -> None:
+        """As `publish`, without waiting."""
+        self._check_open(f"publish on {subject}")
+        self._send(subject, data, "", {})
 
     def _send(self, subject: str, data: bytes, reply: str, headers: dict[str, str]) -> int:
         check_subject(subject, wildcards=False)

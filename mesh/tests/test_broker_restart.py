@@ -78,3 +78,29 @@ async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_t
         await until(lambda: all(node.transport.counters().get("reconnects") for node in (edge, hub)))
         edge.graph.publish(LEVEL, 1)
         await until(lambda: hub.graph.latest(LEVEL))
+
+
+async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.bridge.missed_frames.HOLD_S", WAIT_S)
+    monkeypatch.setattr("meshfold.mesh.bridge.missed_frames.PAGE_BYTES_MAX", 4096)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
+        await edge.share(LEVEL, express=True).ready(WAIT_S)
+        seen: list[int] = []
+        panel.graph.observe(LEVEL, lambda event: seen.append(event.value))
+        bridge = await panel.read(LEVEL).ready(WAIT_S)
+        for number in range(300):
+            if number == 10:
+                panel.transport._connection.client._abort()
+            elif number == 100:
+                await until(lambda: panel.transport.connected)
+            edge.graph.publish(LEVEL, number)
+            await asyncio.sleep(0)
+        await until(lambda: seen[-1:] == [299])
+        assert (seen, bridge.counters["dropped"]) == (list(range(300)), {})
+        assert not panel.session.runtime.refusals.rejected["replay"]
+        # Who did not read the route then does not get its past.
+        asked = {"incarnation": edge.incarnation, "after": {f"d {LEVEL.address}": 0}, "first": 0}
+        answer = await hub.session.requester.ask(edge.session.runtime.identity, "frames", asked, WAIT_S)
+        assert answer["frames"] == {}

@@ -7,6 +7,7 @@ import contextlib
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from idle_mesh import simulate
 from lying import checkpoint
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
@@ -74,3 +75,10 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
             hub.session.heartbeat_receiver._followed.clear()
             directory.forget(bytes.fromhex(edge.id))
             await until(lambda: directory.owners(ROUTES[0].address))
+
+
+@pytest.mark.parametrize("count", [5, 50])
+async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(mesh: LocalMesh, count: int) -> None:
+    found = await simulate(mesh, count, 20)
+    assert (found["alive"], found["hear_the_voter"], found["rejected"]) == (count, count - 1, 0)
+    assert found["bytes_per_node_s"] < 1500

@@ -8,6 +8,7 @@ import binascii
 import contextlib
 import datetime
 import ipaddress
+import signal
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
 from meshfold.mesh.broker import BrokerAccounts, EmbeddedServer, Permissions, find_server, guarded
 from meshfold.mesh.transport import Login, NatsTransport, tls_context
+from waiting import until
 
 
 @pytest.fixture
@@ -314,14 +316,14 @@ class PlainServer:
         )
         self._ports = folder / f"nats-server_{self.process.pid}.ports"
 
-    async def port(self) -> int:
+    async def port(self, of: str = "nats") -> int:
         """Where it listens, once it does."""
         import json
 
         while True:
             assert self.process.poll() is None
             try:
-                return int(json.loads(self._ports.read_text())["nats"][0].rpartition(":")[2])
+                return int(json.loads(self._ports.read_text())[of][0].rpartition(":")[2])
             except (OSError, ValueError):
                 await asyncio.sleep(0)
 
@@ -620,3 +622,42 @@ async def test_many_subscriptions_take_few_round_trips_and_a_refused_one_is_told
     )
     assert [isinstance(one, GrantDenied) for one in made] == [bool(n % 2) for n in range(600)]
     await client.close()
+
+
+@pytest.mark.slow
+async def test_clients_leave_a_server_that_announces_its_shutdown_and_lose_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("SUBSCRIPTION_SPREADS_S", "MESSAGE_SPREADS_S"):
+        monkeypatch.setattr(f"meshfold.mesh.transport.nats.{name}", 1.0)
+    config = 'server_name: {}\ncluster {{ name: c, listen: "127.0.0.1:-1", routes: [{}] }}\n'
+    async with contextlib.AsyncExitStack() as stack:
+        one = PlainServer(tmp_path / "one", config.format("one", ""))
+        stack.callback(one.stop)
+        stack.callback(one.process.kill)
+        two = PlainServer(
+            tmp_path / "two", config.format("two", f'"nats://127.0.0.1:{await one.port("cluster")}"')
+        )
+        stack.callback(two.stop)
+        urls = [f"nats://127.0.0.1:{await server.port()}" for server in (one, two)]
+        moves, stays = (NatsTransport(url, name="n", inbox_prefix="_MF.n") for url in urls)
+        got: dict[str, list[int]] = {"in": [], "out": []}
+        for client, subject in ((moves, "in"), (stays, "out")):
+            await client.connect()
+            stack.push_async_callback(client.close)
+            await client.subscribe(subject, lambda message: got[message.subject].append(int(message.data)))
+        moves._urls, number = tuple(urls), 0
+
+        def sent() -> bool:
+            nonlocal number
+            number += 1
+            stays.send("in", b"%d" % number)
+            moves.send("out", b"%d" % number)
+            return True
+
+        await until(lambda: sent() and all(got.values()))
+        one.process.send_signal(signal.SIGUSR2)
+        await until(lambda: sent() and moves.server["server_name"] == "two")
+        await until(lambda: all(numbers[-1] == number for numbers in got.values()))
+        assert all(numbers == list(range(numbers[0], number + 1)) for numbers in got.values())
+        assert "disconnected" not in moves.counters()

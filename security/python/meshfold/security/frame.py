@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
@@ -19,6 +19,7 @@ SUITE_CHACHA20_POLY1305: Final = 2
 SUITES: Final = frozenset((SUITE_AES_256_GCM, SUITE_CHACHA20_POLY1305))
 #: The fields of the header in their order. For event frames, security/src/frame.rs writes the header.
 _FORM: Final = struct.Struct(">2sBBBBH8s8s8sQIIQQII8s14sH")
+_KINDS: Final = {int(kind): kind for kind in FrameKind}
 
 
 class Flags:
@@ -96,12 +97,8 @@ class Header(NamedTuple):
             raise FrameRejected("flags", f"unknown flags {flags:#x}")
         if suite not in SUITES:
             raise FrameRejected("suite", f"unknown cipher suite {suite}")
-        try:
-            kind = FrameKind(kind)
-        except ValueError:
-            raise FrameRejected("kind", f"unknown kind of frame {kind}") from None
+        if kind not in _KINDS:
+            raise FrameRejected("kind", f"unknown kind of frame {kind}")
         if fields[18] != 0:
             raise FrameRejected("ext", "reserved bytes are not zero")
-        bound: tuple[Any, ...] = (*fields[6:17], suite, fields[17])
-        values: tuple[Any, ...] = (flags, kind, n_events, *bound)
-        return cls(*values)
+        return tuple.__new__(cls, (flags, _KINDS[kind], n_events, *fields[6:17], suite, fields[17]))

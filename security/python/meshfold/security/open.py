@@ -99,7 +99,7 @@ class Opener(Guarded):
         self._access = access
         self._clock = clock
         self._keeper = keeper
-        self._ciphers: dict[tuple[bytes, ...], SectionKey] = {}
+        self._ciphers: dict[tuple[object, ...], SectionKey] = {}
         self._rejected: Counter[str] = Counter()
         self._budgets = Budgets()
         #: (sender, incarnation) -> route digest -> (generation, counter) that the sender reported while it could own the route
@@ -356,12 +356,13 @@ class Opener(Guarded):
         self, form: Literal["d", "m"], address: Address, frame: bytes, plain_ok: bool, unsigned_ok: bool
     ) -> Opened:
         header, sender, decision = self._owner(address, frame, plain_ok, unsigned_ok)
-        if stale := self._stale(header):
+        wall_ms, mono_ms = self._now_ms()
+        if stale := self._stale(header, wall_ms):
             raise FrameRejected(*stale)
-        self._check_life(header, header.hlc)
+        self.starts.check(header.sender_tag, header.incarnation, header.hlc, wall_ms, mono_ms)
         if self._keeper is not None:
-            self._keeper.check_sender(header.policy_epoch, self._clock.now()[1] // 1_000_000)
-        standing = self._judge(header, address)
+            self._keeper.check_sender(header.policy_epoch, mono_ms)
+        standing = self._judge(header, address, wall_ms)
         meta, rest, signature = self._split(header, form, frame)
         generation = header.generation.to_bytes(4, "big")
         replay = (form.encode(), address.digest, sender.tag, header.incarnation, generation)
@@ -392,7 +393,7 @@ class Opener(Guarded):
         if plain and not plain_ok:
             raise FrameRejected("flags", "plaintext on an encrypted route")
 
-    def _judge(self, header: Header, address: Address) -> Literal["known", "next"]:
+    def _judge(self, header: Header, address: Address, now_ms: int) -> Literal["known", "next"]:
         """Return whether this node knows the key epochs of a frame, or expects them next.
 
         :raises FrameRejected: with reason `epoch` if the epochs are unknown or have ended, and `suite` if the frame uses
@@ -405,7 +406,6 @@ class Opener(Guarded):
             if vector != ZERO:
                 raise FrameRejected("epoch", "epochs of a frame without a key")
             return "known"
-        now_ms = self._now_ms()[0]
         judged = self._keyring.epochs.judge(address.tokens, vector, header.hlc >> 16, now_ms)
         if judged == "no":
             raise FrameRejected("epoch", f"{address.short} does not use the key epochs {vector} at this time")
@@ -417,9 +417,9 @@ class Opener(Guarded):
             raise FrameRejected("member", f"unknown sender {header.sender_tag.hex()}")
         return sender
 
-    def _stale(self, header: Header) -> tuple[str, str] | None:
+    def _stale(self, header: Header, now_ms: int) -> tuple[str, str] | None:
         """Return the reason and detail of a refusal if the timestamp of a frame is too far from this node's clock."""
-        ahead_ms = (header.hlc >> 16) - self._now_ms()[0]
+        ahead_ms = (header.hlc >> 16) - now_ms
         if ahead_ms > CLOCK_MS_MAX or header.hlc >> 16 == 0:
             return "clock", f"{ahead_ms} ms ahead"
         return ("age", f"{-ahead_ms} ms old") if -ahead_ms > CLOCK_MS_MAX else None
@@ -457,15 +457,7 @@ class Opener(Guarded):
         key_of: Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]],
     ) -> bytes:
         key, kc = key_of(key_class, address, unpack_vector(header.key_epochs))
-        generation = header.generation.to_bytes(4, "big")
-        slot = (
-            key_class.encode(),
-            kc,
-            sender.node_pub,
-            header.incarnation,
-            generation,
-            bytes([header.suite]),
-        )
+        slot = key_class, kc, sender.node_pub, header.incarnation, header.generation, header.suite
         cipher = self._ciphers.get(slot)
         if cipher is None:
             if len(self._ciphers) >= SUBKEYS_MAX:
@@ -549,7 +541,7 @@ class Opener(Guarded):
             raise FrameRejected("suite", f"the mesh seals with suite {self._keyring.suite}")
         if unpack_vector(header.key_epochs)[boxed ^ 1 :] != ZERO[boxed ^ 1 :]:
             raise FrameRejected("epoch", "a control frame names key epochs that it cannot have")
-        stale = self._stale(header)
+        stale = self._stale(header, self._now_ms()[0])
         if boxed and stale is None and self._now_ms()[1] < self._stale_until_ms:
             stale = "age", "timestamps are not accepted shortly after an unclean stop"
         if stale is not None and not any_time:

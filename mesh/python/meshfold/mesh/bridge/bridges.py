@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, Protocol
+from collections.abc import Iterator
+from typing import Any, Final, Protocol, TypeVar
 
 from meshfold.core import Address, Event, Route
 from meshfold.core.errors import KeyMissing, MeshfoldError
@@ -35,12 +36,28 @@ class _Reader(Protocol):
     def latest(self) -> Event[Any] | None: ...
 
 
+B = TypeVar("B")
+
+
+class _Table(dict[str, B]):
+    """Bridges by address. Any thread may add one while the event loop iterates, so that iterates over a copy."""
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(list(self.keys()))
+
+    def values(self) -> list[B]:  # type: ignore[override]  # a copy instead of a view
+        return list(super().values())
+
+    def items(self) -> list[tuple[str, B]]:  # type: ignore[override]  # a copy instead of a view
+        return [(address, self[address]) for address in self]
+
+
 class Bridges:
     """All bridges of one node, by address."""
 
     def __init__(self) -> None:
-        self.outgoing: dict[str, OutgoingBridge] = {}
-        self.incoming: dict[str, IncomingBridge] = {}
+        self.outgoing: dict[str, OutgoingBridge] = _Table()
+        self.incoming: dict[str, IncomingBridge] = _Table()
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
         #: read from the store, so they need no heartbeats of the producers

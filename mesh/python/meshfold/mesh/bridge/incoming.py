@@ -7,7 +7,8 @@ nothing; a gap in the numbers is counted as lost events.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, Literal
 
 from meshfold._native import wall_ns
@@ -33,14 +34,17 @@ from meshfold.mesh.records import Checkpoint, Credit, encode
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.route_claims import RouteUse
 from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.security import Header, Opened
+from meshfold.security import Opened
 
 __all__ = ("IncomingBridge",)
 
 #: Incarnations of one producer whose last checkpoint is kept.
 INCARNATIONS_MAX: Final = 64
-#: For this time after a producer asked for our position, it may repeat frames.
+#: For this time after a producer was told our position, frames may arrive twice.
 REPEATED_MS: Final = 10_000
+#: Messages and bytes that are kept during a pause.
+PAUSED_MAX: Final = 16_384
+PAUSED_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
 class IncomingBridge(Bridge):
@@ -77,8 +81,11 @@ class IncomingBridge(Bridge):
         self._checkpoints: dict[Producer, Checkpoint] = {}
         #: the checkpoint that was applied last, while applying it again would change nothing
         self._settled: Checkpoint | None = None
-        #: what `position` told producers. They may repeat the frames up to there for other readers
-        self._positions: dict[Producer, tuple[int, int]] = {}
+        #: until then a frame that was seen before is no sign of an attack
+        self._repeats_until_ms = 0
+        #: handles the frames and checkpoints that arrived during a pause, and their bytes
+        self._paused: list[Callable[[], None]] | None = None
+        self._paused_bytes = 0
         #: the last subject that was found to be one of this route
         self._subject = ""
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
@@ -103,7 +110,7 @@ class IncomingBridge(Bridge):
 
     async def _subscribe(self) -> None:
         subject = self._runtime.subjects.route_any_site(self.form, self.route.addr)
-        self._subscription = await self._runtime.transport.subscribe(subject, self._on_message)
+        self._subscription = await self._runtime.transport.subscribe(subject, self._on_arrival)
         self._catch_up.subscribed()
 
     async def _send_credit(self, credit: Credit) -> None:
@@ -123,6 +130,12 @@ class IncomingBridge(Bridge):
         if self._catch_up.follows(producer) and self._opener.replay.takes(*producer):
             self._become_ready()
 
+    def _on_arrival(self, message: Message) -> None:
+        if self._paused is None:
+            self._on_message(message)
+        else:
+            self._keep_in_pause(partial(self._on_message, message), len(message.data))
+
     def _on_message(self, message: Message) -> None:
         if message.data[16:32] == self._own:
             return  # our own frame: this node also shares the route
@@ -141,7 +154,7 @@ class IncomingBridge(Bridge):
                 allow_unsigned=self.route.secrecy == "group",
             )
         except FrameRejected as error:
-            if error.reason != "replay" or not self._is_repeated(message):
+            if error.reason != "replay" or self._clock.mono_ms() > self._repeats_until_ms:
                 self._reject(error.reason, self.route.text)
         except KeyMissing as error:
             if error.because == "epoch":
@@ -163,16 +176,31 @@ class IncomingBridge(Bridge):
         """The number of the last event of a producer that is here. None if this bridge does not follow it."""
         if self._state != "ready" or not self._catch_up.follows(producer):
             return None
-        now_ms, last_seq = self._clock.mono_ms(), self.inlet.last_seq(*producer)
-        self._positions = {key: told for key, told in self._positions.items() if now_ms < told[1]}
-        self._positions[producer] = last_seq, now_ms + REPEATED_MS
-        return last_seq
+        self._repeats_until_ms = self._clock.mono_ms() + REPEATED_MS
+        return self.inlet.last_seq(*producer)
 
-    def _is_repeated(self, message: Message) -> bool:
-        """Whether a frame that was seen before is expected again, after an outage."""
-        header = Header.parse(message.data)
-        last_seq, until_ms = self._positions.get(Producer(header.sender_tag, header.incarnation), (0, 0))
-        return header.first_seq <= last_seq and self._clock.mono_ms() < until_ms
+    def pause(self) -> None:
+        """Keep what arrives until `unpause`, or until it is too much, because earlier frames may be missing."""
+        if self._paused is None:
+            self._paused, self._paused_bytes = [], 0
+
+    def insert(self, missed: Iterable[Message]) -> None:
+        """Handle frames before those that are kept. Does nothing if the pause has ended."""
+        for message in missed if self._paused is not None else ():
+            self._on_message(message)
+
+    def unpause(self) -> None:
+        """Handle what was kept, and from now on what arrives."""
+        kept, self._paused = self._paused or [], None
+        for handle in kept:
+            handle()
+
+    def _keep_in_pause(self, handle: Callable[[], None], size_bytes: int) -> None:
+        assert self._paused is not None
+        self._paused.append(handle)
+        self._paused_bytes += size_bytes
+        if len(self._paused) >= PAUSED_MAX or self._paused_bytes >= PAUSED_BYTES_MAX:
+            self.unpause()
 
     def _push(self, opened: Opened, taints: Sequence[Taint]) -> None:
         """Push a batch of events into the graph."""
@@ -266,6 +294,8 @@ class IncomingBridge(Bridge):
         """
         if checkpoint is self._settled:
             self._credit.heartbeat(*producer)
+        elif self._paused is not None:
+            self._keep_in_pause(partial(self._apply, producer, checkpoint), 0)
         elif self._subscription is not None:
             self._subscription.behind(lambda: self._apply(producer, checkpoint))
         else:
@@ -395,6 +425,7 @@ class IncomingBridge(Bridge):
     async def _close(self) -> None:
         if self._state == "closed":
             return
+        self.unpause()
         self._state = "closed"
         if self._subscription is not None:
             await self._subscription.close()

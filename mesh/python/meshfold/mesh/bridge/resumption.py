@@ -2,7 +2,7 @@
 
 While the connection is down, events wait in the taps. When it is back, each reader is asked for the last event that it has. Its
 answer also shows that it has subscribed again. Then the frames that a reader lacks are sent again, and after them the events that
-waited. A route waits `HOLD_S` for readers that do not answer. These count what they miss as `link_loss`.
+waited. A route waits `HOLD_S` for readers that do not answer. These fetch later what they missed (`missed_frames`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from meshfold.mesh.runtime.route_claims import RouteUse
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
-__all__ = ("Resumption",)
+__all__ = ("HOLD_S", "Resumption", "ask_when_back")
 
 #: Seconds that a route waits for its readers after the connection is back.
 HOLD_S: Final = 5.0
@@ -34,6 +34,16 @@ PAUSE_S: Final = 0.1
 
 #: The last event of each route at one reader, by `FORM ADDRESS`.
 _Positions = dict[str, int]
+
+
+async def ask_when_back(
+    requester: Requester, node: Identity, command: str, args: dict[str, Any]
+) -> dict[str, Any]:
+    """Ask a node until it answers. The caller limits the time."""
+    while True:
+        with contextlib.suppress(TransportTimeout):
+            return await requester.ask(node, command, args, ASK_S)
+        await asyncio.sleep(PAUSE_S)
 
 
 class Resumption:
@@ -91,11 +101,10 @@ class Resumption:
         )
         with contextlib.suppress(TimeoutError, MeshfoldError, msgspec.ValidationError):
             async with asyncio.timeout(HOLD_S):
-                while reader is not None:
-                    with contextlib.suppress(TransportTimeout):
-                        answer = await self._requester.ask(reader, "positions", args, ASK_S)
-                        return msgspec.convert(answer, _Positions)
-                    await asyncio.sleep(PAUSE_S)
+                if reader is not None:
+                    return msgspec.convert(
+                        await ask_when_back(self._requester, reader, "positions", args), _Positions
+                    )
         return {}
 
     async def _resume_one(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from meshfold.security import CLOCK_MS_MAX
@@ -30,11 +32,14 @@ class SentFrames:
     def __init__(self) -> None:
         self._frames: deque[SentFrame] = deque()
         self._size_bytes = 0
+        #: how many frames were ever added
+        self.count = 0
 
     def add(self, frame: SentFrame) -> None:
         """Keep a frame, and drop those beyond the limits."""
         frames = self._frames
         frames.append(frame)
+        self.count += 1
         self._size_bytes += len(frame.data)
         while (
             frame.at_ms - frames[0].at_ms > KEPT_MS
@@ -42,6 +47,11 @@ class SentFrames:
             or len(frames) > FRAMES_MAX
         ):
             self._size_bytes -= len(frames.popleft().data)
+
+    def numbered(self, first: int) -> Iterator[tuple[int, SentFrame]]:
+        """The frames from a number on, with their numbers."""
+        oldest = self.count - len(self._frames)
+        return islice(enumerate(self._frames, oldest), min(max(0, first - oldest), len(self._frames)), None)
 
     def by_subject(self, now_ms: int) -> dict[str, list[SentFrame]]:
         """The frames that readers would still accept."""

@@ -51,6 +51,8 @@ class BridgeFactory:
         self._discovery = discovery
         #: the grace periods of routes that have their own, by address
         self._grace_ms: dict[str, int] = {}
+        #: by shared address: for which revision of the keyring, and from when until when, its keys were found
+        self._keyed: dict[str, tuple[int, int, int]] = {}
 
     def share(
         self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None = None
@@ -91,6 +93,7 @@ class BridgeFactory:
             flow=policy,
             write_server=self._write_server(route, fence),
         )
+        self._keyed.pop(route.address, None)
         self._bridges.outgoing[route.address] = bridge
         return bridge
 
@@ -123,15 +126,20 @@ class BridgeFactory:
             return False
         if route.secrecy == "none":
             return True
+        keyring = self._runtime.keyring
+        revision, from_ms, until_ms = self._keyed.get(route.addr.text, (-1, 0, 0))
+        if revision == keyring.revision and from_ms <= at_ms < until_ms:
+            return True
         if self._misses_own_keys(route):
             self._policy_sync.request_keys()
             return False
         try:
             for key_class in ("m", "d"):
-                self._runtime.keyring.key_for(key_class, route.addr, at_ms)
+                keyring.key_for(key_class, route.addr, at_ms)
         except KeyMissing:
             self._policy_sync.request_keys()
             return False
+        self._keyed[route.addr.text] = keyring.revision, *keyring.epochs.span(route.addr.tokens, at_ms)[1:]
         return True
 
     def read(self, route: Route[Any]) -> IncomingBridge:

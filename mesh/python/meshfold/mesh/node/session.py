@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.bridge.missed_frames import MissedFrames
 from meshfold.mesh.bridge.resumption import Resumption
 from meshfold.mesh.bridge.retained_client import RetainedClient
 from meshfold.mesh.bridge.retained_server import RetainedServer
@@ -101,6 +102,7 @@ class Session:
 
         self._retained = RetainedClient(requester, runtime.directory)
         self._resumption = Resumption(runtime, requester, responder, bridges)
+        self._missed_frames = MissedFrames(runtime, requester, responder, bridges)
         RetainedServer(runtime, responder, bridges)
         self.bridge_factory = BridgeFactory(
             runtime, bridges, policy_sync, voters, self._retained, contacts, discovery
@@ -195,6 +197,7 @@ class Session:
         await self._retained.close()
         await self.write_client.close()
         await self._resumption.close()
+        await self._missed_frames.close()
         self.bridges.freeze_uses()
         await self.discovery.close()
         await self.bridges.close(runtime.problems)

@@ -66,8 +66,8 @@ class Directory:
         self.is_recorded: Callable[[Identity], bool] = lambda identity: False
         self._seen: dict[bytes, _Seen] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
-        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users
-        self._naming: dict[str, set[bytes]] = {}
+        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users; with since when, in ms
+        self._naming: dict[str, dict[bytes, int]] = {}
         #: rises when a node appears, returns, ends, or names other routes
         self.revision = 0
 
@@ -199,20 +199,24 @@ class Directory:
     def _index(self, tag: bytes, before: set[str], now: set[str]) -> None:
         self.revision += before != now
         for name in now - before:
-            self._naming.setdefault(name, set()).add(tag)
+            self._naming.setdefault(name, {})[tag] = self._clock.now_ms()
         for name in before - now:
-            self._naming[name].remove(tag)
+            del self._naming[name][tag]
             if not self._naming[name]:
                 del self._naming[name]
 
-    def owners(self, address: str) -> list[bytes]:
-        """The tags of the living nodes that share a route."""
-        return [tag for tag in self._naming.get(address, ()) if self.alive(tag)]
+    def owners(self, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
+        """The tags of the nodes that share a route, were heard within a time, and have not closed."""
+        return [tag for tag in self._naming.get(address, ()) if not self.gone(tag, within_s)]
 
     def users(self, form: str, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
         """The tags of the nodes that use a route in one form, were heard within a time, and have not closed."""
         tags = self._naming.get(f"{form} {address}")
         return [tag for tag in tags if not self.gone(tag, within_s)] if tags else []
+
+    def uses_since_ms(self, tag: bytes, use: str) -> int | None:
+        """Since when the heartbeats of a node name a use, by the wall clock. None if they do not."""
+        return self._naming.get(use, {}).get(tag)
 
     def forget(self, tag: bytes) -> None:
         """Drop the heartbeat of a node. Its identity stays."""

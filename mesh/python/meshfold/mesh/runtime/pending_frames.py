@@ -46,7 +46,7 @@ class PendingFrames:
 
     def holds(self, route: str, sender: bytes) -> bool:
         """Whether frames of this sender on this route are pending."""
-        return self._count[route, sender] > 0
+        return bool(self._frames) and self._count[route, sender] > 0
 
     def add(
         self,

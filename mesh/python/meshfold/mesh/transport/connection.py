@@ -60,6 +60,7 @@ class Connection:
 
     :param emit: called with (kind, detail) of an event
     :param lost: called when the connection was closed for good
+    :param ending: called when the server announces that it will shut down (lame duck mode)
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class Connection:
         inbox_prefix: str,
         emit: Callable[[Any, str], None],
         lost: Callable[[Connection], None],
+        ending: Callable[[Connection], None],
     ) -> None:
         self._urls = urls
         self._login = login
@@ -78,6 +80,7 @@ class Connection:
         self._inbox_prefix = inbox_prefix
         self._emit = emit
         self._lost = lost
+        self._ending = ending
         #: subscriptions that the server has not confirmed yet, by subject
         self._asked: dict[str, list[_Asked]] = {}
         self._errors: list[Exception] = []
@@ -135,6 +138,7 @@ class Connection:
             disconnected_cb=self._on_disconnected,
             reconnected_cb=self._on_reconnected,
             closed_cb=self._on_closed,
+            lame_duck_mode_cb=self._on_lame_duck,
             allow_reconnect=True,
             max_reconnect_attempts=1,
             reconnect_time_wait=RECONNECT_WAIT_S,  # type: ignore[arg-type]  # seconds, fractions allowed
@@ -197,6 +201,9 @@ class Connection:
         if too_old(version):
             self._emit("too_old", version)
         self._emit("reconnected", version)
+
+    async def _on_lame_duck(self) -> None:
+        self._ending(self)
 
     async def _on_closed(self) -> None:
         if self._up:

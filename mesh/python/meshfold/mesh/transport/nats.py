@@ -38,6 +38,9 @@ RETRY_S_MAX = 5.0
 STEADY_S = 5.0
 #: Seconds that a replaced connection waits for pending answers.
 RETIRE_S = 10.0
+#: Seconds for a subscription, and for a message, to reach the other servers of a cluster.
+SUBSCRIPTION_SPREADS_S = 0.25
+MESSAGE_SPREADS_S = 0.05
 SCHEMES = ("nats", "tls")
 
 _log = logging.getLogger("meshfold.mesh.transport")
@@ -217,19 +220,31 @@ class NatsTransport:
         return connection
 
     def _new_connection(self, login: Login) -> Connection:
-        return Connection(
+        def emit(kind: str, detail: str) -> None:
+            # The loss of a connection that was replaced is no outage.
+            if made is self._connection or kind not in ("disconnected", "reconnected"):
+                self._emit(kind, detail)
+
+        made = Connection(
             self._urls,
             login,
             name=self._name,
             inbox_prefix=self._inbox_prefix,
-            emit=self._emit,
+            emit=emit,
             lost=self._on_lost,
+            ending=self._on_ending,
         )
+        return made
 
     def _on_lost(self, connection: Connection) -> None:
         """The server closed the connection for good, as it does when a login expires."""
         if connection is self._connection and not self._closed:
             self._emit("disconnected", "closed by the server")
+            self._wanted.set()
+
+    def _on_ending(self, connection: Connection) -> None:
+        """The server will shut down, and accepts no new connection. So the next one is made to another server."""
+        if connection is self._connection:
             self._wanted.set()
 
     async def _supervise(self) -> None:
@@ -290,6 +305,9 @@ class NatsTransport:
             for one in moving:
                 one.stayed()
             raise
+        servers = {one.client.server_info().get("server_id") for one in (old, fresh) if one and one.connected}
+        if len(servers) > 1:
+            await asyncio.sleep(SUBSCRIPTION_SPREADS_S)
         self._gate.clear()
         try:
             if old is not None and old.connected:
@@ -298,6 +316,8 @@ class NatsTransport:
                 # Messages on the old connection must reach the server before those on the new one.
                 with contextlib.suppress(TransportTimeout, TransportClosed):
                     await old.barrier(DRAIN_S)
+                if len(servers) > 1:
+                    await asyncio.sleep(MESSAGE_SPREADS_S)
                 # After this barrier, messages that arrived on both connections are held, and later ones arrive on the new one only.
                 with contextlib.suppress(TransportTimeout):
                     await fresh.barrier(DRAIN_S)

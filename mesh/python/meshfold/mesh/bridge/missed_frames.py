@@ -1,0 +1,150 @@
+"""A reader that lost its connection fetches the frames that it missed, as far as their senders still have them.
+
+The senders may not have noticed anything, because they use another server. New frames wait at the reader until the missed ones are
+delivered, for `HOLD_S` at most. Fetched frames pass the same checks as all others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from base64 import b64encode
+from typing import Any, Final
+
+import msgspec
+from meshfold.core import Address
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.ports import Message, TransportEvent
+from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.bridge.catch_up import Producer
+from meshfold.mesh.bridge.incoming import IncomingBridge
+from meshfold.mesh.bridge.resumption import HOLD_S, ask_when_back
+from meshfold.mesh.bridge.sent_frames import KEPT_MS
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
+from meshfold.security.allowance import Allowance
+
+__all__ = ("MissedFrames",)
+
+#: Bytes of frames in one answer. A larger frame is not sent again.
+PAGE_BYTES_MAX: Final = 600 * 1024
+#: Answers to one reader: at once, and again each second.
+PAGES_MAX: Final = 64
+PAGES_PER_S: Final = 2
+
+
+class _Page(msgspec.Struct):
+    #: the frames of each `FORM ADDRESS`
+    frames: dict[str, list[bytes]]
+    #: the number of the frame with which the next page begins; 0 after the last one
+    next: int
+
+
+class MissedFrames:
+    """Fetches the missed frames of one node, and serves those that others missed."""
+
+    def __init__(
+        self, runtime: Runtime, requester: Requester, responder: Responder, bridges: Bridges
+    ) -> None:
+        self._runtime = runtime
+        self._requester = requester
+        self._bridges = bridges
+        self._pages = Allowance(PAGES_MAX, PAGES_PER_S)
+        #: the bridges that are paused, and their producers
+        self._paused: dict[IncomingBridge, set[Producer]] = {}
+        self._job: asyncio.Task[None] | None = None
+        runtime.transport.on_event(self._on_transport_event)
+        responder.answers("frames", self.answer)
+
+    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `frames`: a page of those `after` an event of each route. Only what was sent while the sender read the route.
+
+        :raises FrameRejected: with reason `limit` if it asks too often, `route` if it names something else than a route
+        """
+        runtime = self._runtime
+        self._pages.spend(sender.tag, 1, runtime.clock.mono_ns())
+        wanted: dict[str, tuple[str, int, int]] = {}
+        for use in runtime.claims.used(sender, args["after"]):
+            since_ms = runtime.directory.uses_since_ms(sender.tag, str(use))
+            if since_ms is not None and args["incarnation"] == runtime.graph.incarnation.hex():
+                subject = runtime.subjects.route(use.form, Address.parse(use.address))
+                wanted[subject] = str(use), int(args["after"][str(use)]), since_ms
+        frames, size = dict[str, list[str]](), 0
+        for number, frame in self._bridges.sent.numbered(int(args["first"])):
+            text, after, since_ms = wanted.get(frame.subject, ("", 0, 0))
+            if (
+                text
+                and frame.last_seq > after
+                and frame.at_ms >= since_ms
+                and len(frame.data) <= PAGE_BYTES_MAX
+            ):
+                size += len(frame.data) + len(text)
+                if frames and size > PAGE_BYTES_MAX:
+                    return {"frames": frames, "next": number}
+                frames.setdefault(text, []).append(b64encode(frame.data).decode())
+        return {"frames": frames, "next": 0}
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if event.kind == "disconnected":
+            self._pause()
+        elif (
+            event.kind == "connected"
+            and not self._runtime.transport.narrow
+            and self._paused
+            and self._job is None
+        ):
+            self._job = self._runtime.loop.create_task(self._catch_up())
+
+    def _pause(self) -> None:
+        if self._job is not None:
+            self._job.cancel()
+            self._job = None
+        directory = self._runtime.directory
+        for address, bridge in self._bridges.incoming.items():
+            bridge.pause()
+            owners = directory.owners(address, KEPT_MS / 1000)
+            self._paused.setdefault(bridge, set()).update(
+                Producer(tag, directory.incarnation(tag) or b"") for tag in owners
+            )
+
+    async def _catch_up(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            everyone = {one for producers in self._paused.values() for one in producers}
+            fetches = {one: group.create_task(self._fetch(one)) for one in everyone}
+            for bridge, producers in self._paused.items():
+                group.create_task(self._continue(bridge, [fetches[one] for one in producers]))
+
+    async def _fetch(self, producer: Producer) -> None:
+        bridges = {bridge.use: bridge for bridge, producers in self._paused.items() if producer in producers}
+        after = {
+            use: seq for use, bridge in bridges.items() if (seq := bridge.position(producer)) is not None
+        }
+        args = {"incarnation": producer.incarnation.hex(), "after": after, "first": 0}
+        owner = self._runtime.directory.lookup(producer.tag)
+        with contextlib.suppress(TimeoutError, MeshfoldError, msgspec.ValidationError):
+            async with asyncio.timeout(HOLD_S):
+                while after and owner is not None:
+                    page = msgspec.convert(await ask_when_back(self._requester, owner, "frames", args), _Page)
+                    for use in page.frames.keys() & bridges.keys():
+                        subject = self._runtime.subjects.route(bridges[use].form, bridges[use].route.addr)
+                        bridges[use].insert(Message(subject, frame) for frame in page.frames[use])
+                    if not page.next:
+                        return
+                    args["first"] = page.next
+
+    async def _continue(self, bridge: IncomingBridge, fetches: list[asyncio.Task[None]]) -> None:
+        try:
+            await asyncio.gather(*fetches)
+        finally:
+            # Unless the connection was lost again.
+            if self._job is not None:
+                del self._paused[bridge]
+                bridge.unpause()
+
+    async def close(self) -> None:
+        """Stop fetching."""
+        if self._job is not None:
+            await end_jobs((self._job,))

@@ -1,0 +1,128 @@
+"""Measures what idle nodes cost, as the mesh grows. Linux only.
+
+    python tools/scale.py real 100              a process for each node, and a nats-server
+    python tools/scale.py real 3 --routes 1000  the first node shares routes, and the second reads them
+    python tools/scale.py simulated 10000       one process, the simulated broker of the tests, and a simulated clock
+
+One of the nodes is the voter. Simulated nodes have real keys and grants, and exchange real heartbeats and policies. They run
+nothing else. The result is one line of JSON.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import importlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from meshfold.mesh.local import LocalMesh
+
+NODE = """
+import sys
+from meshfold.core import Schema, route
+from meshfold.mesh import Node
+
+name, context, routes = sys.argv[1:]
+with Node.open(name, context=context) as node:
+    use = {"n1": node.share, "n2": node.read}.get(name)
+    bridges = [use(route("n1", "idle", f"r{n}", schema=Schema.int())) for n in range(int(routes) if use else 0)]
+    for bridge in bridges:
+        bridge.ready(120).result()
+        if name == "n1":
+            node.graph.publish(bridge.route, 1)
+    for _ in sys.stdin:
+        print(sum(member.alive for member in node.members()), flush=True)
+"""
+#: Seconds between the start of the last node and the measurement.
+SETTLE_S = 3.0
+
+
+def _cpu_s(pid: int) -> float:
+    """Processor time of a process, from its clock, as `clock_getcpuclockid` names it."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def _field(pid: int, file: str, name: str) -> int:
+    lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(name))
+
+
+def _alive(node: subprocess.Popen[bytes]) -> int:
+    """Wait until a node runs, and return how many members it hears."""
+    assert node.stdin is not None
+    assert node.stdout is not None
+    node.stdin.write(b"\n")
+    return int(node.stdout.readline())
+
+
+def real(mesh: LocalMesh, count: int, routes: int, seconds: float) -> dict[str, float]:
+    """Measure processes. Traffic is everything that the server writes."""
+    assert mesh.context is not None
+    assert mesh.server is not None
+    with contextlib.ExitStack() as stack:
+        nodes: list[subprocess.Popen[bytes]] = []
+        for number in range(count):
+            command = [
+                sys.executable,
+                "-c",
+                NODE,
+                f"n{number}" if number else "hub",
+                str(mesh.context.path),
+                str(routes),
+            ]
+            nodes.append(
+                stack.enter_context(
+                    subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+                )
+            )
+            stack.callback(nodes[-1].kill)
+            _alive(nodes[-1])
+            sys.stderr.write(f"\r{number + 1} of {count} nodes" if sys.stderr.isatty() else "")
+        time.sleep(SETTLE_S)
+        server, pids = mesh.server.pid, [node.pid for node in nodes]
+        before, written = {pid: _cpu_s(pid) for pid in (*pids, server)}, _field(server, "io", "wchar")
+        time.sleep(seconds)
+        *cores, server_cores = ((_cpu_s(pid) - cpu_s) / seconds for pid, cpu_s in before.items())
+        return {
+            "bytes_per_node_s": (_field(server, "io", "wchar") - written) / seconds / count,
+            "alive": _alive(nodes[0]) + 1,
+            "cores": sum(cores),
+            "voter_cores": cores[0],
+            "first_node_cores": cores[1],
+            "last_node_cores": cores[-1],
+            "server_cores": server_cores,
+            "pss_mib": sum(_field(pid, "smaps_rollup", "Pss:") for pid in pids) / 1024 / count,
+        }
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("kind", choices=("real", "simulated"))
+    parser.add_argument("nodes", type=int)
+    parser.add_argument("--routes", type=int, default=0)
+    parser.add_argument("--seconds", type=float, default=60.0)
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["MESHFOLD_CONTEXTS"] = folder
+        with LocalMesh(Path(folder) / "mesh") as mesh:
+            if args.kind == "real":
+                found = real(mesh, args.nodes, args.routes, args.seconds)
+            else:
+                sys.path.append(str(Path(__file__).parent.parent / "mesh" / "tests"))
+                simulate = importlib.import_module("idle_mesh").simulate
+                found = asyncio.run(simulate(mesh, args.nodes, args.seconds))
+    sys.stdout.write(
+        json.dumps({"nodes": args.nodes} | {key: round(one, 4) for key, one in found.items()}) + "\n"
+    )
+
+
+if __name__ == "__main__":
+    main()
