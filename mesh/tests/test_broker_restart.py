@@ -21,6 +21,8 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, outage_s: float
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.bridge.resumption.HOLD_S", WAIT_S)
+    # Otherwise the readers may fetch the frames before the sender repeats them.
+    monkeypatch.setattr("meshfold.mesh.bridge.missed_frames.PAGE_BYTES_MAX", 0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         shared = await edge.share(LEVEL).ready(WAIT_S)
         seen: dict[str, list[int]] = {"hub": [], "panel": []}

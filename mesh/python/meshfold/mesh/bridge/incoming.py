@@ -42,6 +42,8 @@ __all__ = ("IncomingBridge",)
 INCARNATIONS_MAX: Final = 64
 #: For this time after a producer was told our position, frames may arrive twice.
 REPEATED_MS: Final = 10_000
+#: On a quiet route, only every so many heartbeats look for the first local reader that limits producers. Each frame does, too.
+QUIET_BEATS: Final = 8
 #: Messages and bytes that are kept during a pause.
 PAUSED_MAX: Final = 16_384
 PAUSED_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -81,6 +83,8 @@ class IncomingBridge(Bridge):
         self._checkpoints: dict[Producer, Checkpoint] = {}
         #: the checkpoint that was applied last, while applying it again would change nothing
         self._settled: Checkpoint | None = None
+        #: how often it came again
+        self._unchanged = 0
         #: until then a frame that was seen before is no sign of an attack
         self._repeats_until_ms = 0
         #: handles the frames and checkpoints that arrived during a pause, and their bytes
@@ -293,7 +297,9 @@ class IncomingBridge(Bridge):
         after the frames that have arrived.
         """
         if checkpoint is self._settled:
-            self._credit.heartbeat(*producer)
+            self._unchanged += 1
+            if self._credit.sent or self._unchanged < QUIET_BEATS or not self._unchanged % QUIET_BEATS:
+                self._credit.heartbeat(*producer)
         elif self._paused is not None:
             self._keep_in_pause(partial(self._apply, producer, checkpoint), 0)
         elif self._subscription is not None:
@@ -322,7 +328,7 @@ class IncomingBridge(Bridge):
         self._credit.heartbeat(*producer)
         self._check_ready(producer)
         settled = self._state == "ready" and self._catch_up.complete(producer) and not self.inlet.held
-        self._settled = checkpoint if settled else None
+        self._settled, self._unchanged = checkpoint if settled else None, 0
 
     def _keep(self, producer: Producer, checkpoint: Checkpoint) -> None:
         """Keep the newest checkpoint of each of the last incarnations of a producer."""

@@ -89,7 +89,7 @@ class OutgoingBridge(Bridge):
         #: whether events wait until the readers are back after an outage
         self._held = False
         self._repeated = 0
-        #: the last checkpoint, while nothing was sent since
+        #: the last checkpoint, while nothing was published or sent since
         self._checkpoint: Checkpoint | None = None
         self._closing = False
         self._first_seq = 0
@@ -99,6 +99,8 @@ class OutgoingBridge(Bridge):
         self._tracing = Tracing(self._graph)
         propagates = flow.backpressure == "propagate"
         self._credit = CreditReceiver(runtime, route) if propagates else None
+        #: whether any reader sends credit
+        self._credited = False
         #: whether readers limit the route now
         self._limited = False
         self._final: EdgeCounters | None = None
@@ -113,7 +115,7 @@ class OutgoingBridge(Bridge):
         self._start(self._run)
 
     def _on_ready(self) -> None:
-        self._progress_ns = self._clock.mono_ns()
+        self._progress_ns, self._checkpoint = self._clock.mono_ns(), None
         # Called in the publisher's thread. A closed loop means that the node is closing.
         if get_ident() == self._loop_thread and self._state == "ready":
             self._loop.call_soon(self._pump)
@@ -126,9 +128,13 @@ class OutgoingBridge(Bridge):
         if self._write_server is not None:
             await self._write_server.start()
         if self._credit is not None:
-            await self._credit.start(self.wake)
+            await self._credit.start(self._on_credit)
         self._become_ready()
         self._pump()
+
+    def _on_credit(self) -> None:
+        self._credited = self._credit is not None and len(self._credit.credit) > 0
+        self.wake()
 
     def wake(self) -> None:
         """Try again to send the events that wait."""
@@ -152,6 +158,7 @@ class OutgoingBridge(Bridge):
 
     def _pump(self) -> None:
         """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
+        self._checkpoint = None
         if self._timer is not None or self._held or self._state != "ready" or self._closing:
             return
         now_s = self._loop.time()
@@ -201,7 +208,7 @@ class OutgoingBridge(Bridge):
 
     def _limits(self) -> tuple[int, int]:
         """(events, bytes) that the next frame may have. The last frames ignore credit, because inlets can hold some events."""
-        if self._credit is None or not self._credit.credit or self._closing:
+        if self._credit is None or not self._credited or self._closing:
             return FRAME_EVENTS_MAX, FRAME_BYTES_MAX
         events, size = self._credit.credit.left()
         return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
@@ -277,13 +284,13 @@ class OutgoingBridge(Bridge):
 
     def heartbeat_sent(self) -> None:
         """Note that we sent a heartbeat, which readers have to answer with their credit."""
-        if self._credit is not None and self._credit.credit and not self._held:
+        if self._credited and self._credit is not None and not self._held:
             self._credit.heartbeat_sent()
 
     def checkpoint(self) -> Checkpoint:
         """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
         known = self._checkpoint
-        if known is None or known.pending or known.published != self._graph.flow.published(self.route):
+        if known is None or known.pending:
             known = self._checkpoint = self._count_now()
         return known
 

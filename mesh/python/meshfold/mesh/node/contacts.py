@@ -10,13 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from meshfold.core import Address
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.records import Checkpoint, Heartbeat
 from meshfold.mesh.runtime.authorization import grants_about
 from meshfold.mesh.runtime.directory import MEMBER_TIMEOUT_S
-from meshfold.mesh.runtime.route_claims import RouteUse
+from meshfold.mesh.runtime.route_claims import RouteUse, parse_address
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from msgspec import structs
@@ -107,7 +106,7 @@ class Contacts:
         """Work out who gets what."""
         runtime = self._runtime
         places = {one.address: place for place, one in enumerate(heartbeat.routes)}
-        uses = [(text, Address.parse(RouteUse.parse(text).address)) for text in heartbeat.reads]
+        uses = [(text, parse_address(RouteUse.parse(text).address)) for text in heartbeat.reads]
         groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
         for tag, their_uses in list(self._contacts()):
             if tag in voters:
@@ -137,8 +136,8 @@ class Contacts:
 
     def _cut(self, heartbeat: Heartbeat, routes: list[Checkpoint], reads: list[str]) -> Heartbeat:
         """The heartbeat with these routes and uses only, and the grants for them."""
-        addresses = [Address.parse(one.address) for one in routes]
-        addresses += [Address.parse(RouteUse.parse(text).address) for text in reads]
+        addresses = [parse_address(one.address) for one in routes]
+        addresses += [parse_address(RouteUse.parse(text).address) for text in reads]
         grants = grants_about(self._runtime.grants.values(), addresses)
         return structs.replace(heartbeat, routes=routes, reads=reads, grants=grants)
 

@@ -23,7 +23,7 @@ from meshfold.mesh.node.heartbeats import Heartbeats
 from meshfold.mesh.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.sealed_messages import Introduced
-from meshfold.mesh.runtime.route_claims import KNOWN_S, RouteUse
+from meshfold.mesh.runtime.route_claims import KNOWN_S, RouteUse, parse_address
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Header, Identity, StartRecord
 from meshfold.security.allowance import Allowance
@@ -309,4 +309,4 @@ class HeartbeatReceiver:
 def _floors(routes: list[Checkpoint]) -> dict[Address, tuple[int, int]]:
     """The frame counters of the routes on which something was sent."""
     sent = (one for one in routes if one.generation or one.frame_ctr)
-    return {Address.parse(one.address): (one.generation, one.frame_ctr) for one in sent}
+    return {parse_address(one.address): (one.generation, one.frame_ctr) for one in sent}

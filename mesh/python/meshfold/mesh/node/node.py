@@ -36,7 +36,6 @@ from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.rpc.write_client import WriteAnswer
 from meshfold.mesh.runtime.directory import Member
 from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.mesh.telemetry.health_pages import HealthSource, share_health
 from meshfold.security import Identity
 
 if TYPE_CHECKING:
@@ -310,7 +309,8 @@ class Node:
         """Ask the node that shares the request route `r` to write `value`, and return the outcome.
 
         The value is sealed to the owner, which checks the grant, its budget and the fence, and publishes the value on its request
-        route, at most once. Requests of this node for one route are accepted in the order of the calls.
+        route, at most once. Requests of this node for one route are accepted in the order of the calls. The owner runs its
+        device in a thread, or in its event loop while the device answers within half a millisecond.
 
         :param timeout: seconds in all; the owner waits four fifths of them for the device
         :param node: the owner's name, if several nodes share the route
@@ -637,6 +637,9 @@ class Node:
             return {self._name: self.vitals()}
 
         if self._health_listen is not None:
+            # Imported here, because the HTTP server and the metrics take 2 MiB.
+            from meshfold.mesh.telemetry.health_pages import HealthSource, share_health
+
             source = HealthSource(loop, found, lambda: self._started)
             self._leave_health = share_health(self._health_listen, source)
 

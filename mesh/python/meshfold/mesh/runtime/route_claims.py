@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from meshfold.core import Address
@@ -18,7 +19,7 @@ from meshfold.core.model.registry import Action
 from meshfold.security import GrantBook, Identity
 from meshfold.security.allowance import Allowance
 
-__all__ = ("RouteClaims", "RouteUse")
+__all__ = ("RouteClaims", "RouteUse", "parse_address")
 
 #: The action that each form of use needs: `m` metadata, `d` whole events, `w` write requests.
 USES: Final = {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN, "w": Action.WRITE_REQUEST}
@@ -32,6 +33,12 @@ CHECKED_PER_S: Final = 512
 KNOWN_EACH_MAX: Final = 16_384
 KNOWN_NODES_MAX: Final = 1024
 KNOWN_S: Final = 60.0
+
+
+@lru_cache(maxsize=KNOWN_EACH_MAX)
+def parse_address(text: str) -> Address:
+    """As `Address.parse`. Cached, because heartbeats name the same routes again and again."""
+    return Address.parse(text)
 
 
 @dataclass(slots=True)
@@ -118,7 +125,7 @@ class RouteClaims:
             except FrameRejected:
                 return
             try:
-                allowed = self._book.decide(node.tag, action, Address.parse(claim.address)).allowed
+                allowed = self._book.decide(node.tag, action, parse_address(claim.address)).allowed
             except WiringError as error:
                 raise FrameRejected("route", str(error)) from None
             if allowed:

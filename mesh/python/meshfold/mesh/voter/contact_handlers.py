@@ -10,14 +10,13 @@ import asyncio
 from itertools import product
 from typing import Any, Final
 
-from meshfold.core import Address
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.authorization import grants_about, require_action
 from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.route_claims import USES, RouteUse
+from meshfold.mesh.runtime.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.security import Identity
@@ -80,7 +79,7 @@ class ContactHandlers:
             identity = runtime.directory.lookup(tag)
             if identity is None or tag == sender.tag:
                 continue
-            grants = grants_about(runtime.book.grants_of(tag), [Address.parse(one.address) for one in routes])
+            grants = grants_about(runtime.book.grants_of(tag), [parse_address(one.address) for one in routes])
             rows.append(
                 {
                     "identity": identity.raw.hex(),

@@ -26,6 +26,7 @@ from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.authorization import require_admin
 from meshfold.mesh.runtime.policy_sync import PolicySync
+from meshfold.mesh.runtime.route_claims import parse_address
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.security import Identity
@@ -106,7 +107,7 @@ class KeyHandlers:
                 continue
             for route in heartbeat.routes:
                 frames = (route.generation << 24) + route.frame_ctr // 2
-                self._store.plan.sealed(Address.parse(route.address).tokens, tag, incarnation, frames)
+                self._store.plan.sealed(parse_address(route.address).tokens, tag, incarnation, frames)
 
     async def _rotate_due(self) -> None:
         problems = self._runtime.problems
@@ -127,7 +128,7 @@ class KeyHandlers:
         if text.endswith(">"):
             check_pattern(text)
             return path_of(text)
-        return Address.parse(text).tokens
+        return parse_address(text).tokens
 
     async def listing(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `key_ls`: every node of the key tree with its epochs; of shreddable routes also the former ones."""
@@ -165,7 +166,7 @@ class KeyHandlers:
 
     async def declare(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `key_declare`: the owner of a route makes it shreddable."""
-        address = Address.parse(str(args.get("route", "")))
+        address = parse_address(str(args.get("route", "")))
         self._runtime.book.require(sender.tag, Action.OWN, address)
         await self._store.declare_shreddable(address)
         return {}
@@ -175,7 +176,7 @@ class KeyHandlers:
 
         :raises WiringError: if the route is not shreddable
         """
-        runtime, address = self._runtime, Address.parse(str(args.get("route", "")))
+        runtime, address = self._runtime, parse_address(str(args.get("route", "")))
         self._require_admin(sender, "shred keys", address.text)
         try:
             epoch = int(args.get("epoch", -1))
