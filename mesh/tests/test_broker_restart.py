@@ -67,6 +67,7 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
         assert not any(node.session.runtime.refusals.rejected["replay"] for node in (hub, panel))
 
 
+@pytest.mark.slow
 async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_time(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

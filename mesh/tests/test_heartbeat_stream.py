@@ -77,7 +77,7 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
             await until(lambda: directory.owners(ROUTES[0].address))
 
 
-@pytest.mark.parametrize("count", [5, 50])
+@pytest.mark.parametrize("count", [5, pytest.param(50, marks=pytest.mark.slow)])
 async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(mesh: LocalMesh, count: int) -> None:
     found = await simulate(mesh, count, 20)
     assert (found["alive"], found["hear_the_voter"], found["rejected"]) == (count, count - 1, 0)

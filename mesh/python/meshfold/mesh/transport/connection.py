@@ -248,9 +248,11 @@ class Connection:
         if not self._requests:
             self.client.listen(f"{self._inbox}.*", self._on_answer)
         self._requests += 1
-        reply, answer = f"{self._inbox}.{self._requests}", None
+        reply = f"{self._inbox}.{self._requests}"
+        answer: Message | None = None
         if self.client.send(subject, data, reply, headers):
-            answered = self.requests_out[reply] = self._loop.create_future()
+            answered: asyncio.Future[Message | None] = self._loop.create_future()
+            self.requests_out[reply] = answered
             timer = self._loop.call_later(timeout_s, self._settle, reply, None)
             try:
                 answer = await answered
