@@ -96,7 +96,8 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
             await a.partitioned("totals", route=NUMBERS, partitions=2)(add_up).ready(WAIT_S)
 
 
-@pytest.mark.parametrize("mirrored", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("mirrored", [False, True])
 async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, mirrored: bool) -> None:
     left = JoinInput(ORDERS, key=field("article"))
     right = JoinInput(
