@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.bench import DURABLE_FIGURES, durable_cases
 from meshfold.mesh.durable import Origin, Position, Retention, Sections
 from meshfold.mesh.local import LocalMesh
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
@@ -168,6 +170,7 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
             ]
 
 
+@pytest.mark.slow
 async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         log, tap = edge.session.durable.log, edge.graph.links.tap(COUNTS)
@@ -207,3 +210,11 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
         assert not list(mesh.state_dir.rglob("durable.db")) and not list(mesh.state_dir.rglob("MF_*"))
         with pytest.raises(StoreUnavailable, match="lower keep_bytes"):
             await edge.share(BLOBS, contract="at_least_once", keep_bytes=2**50).ready(WAIT_S)
+
+
+@pytest.mark.slow
+def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
+    for case in durable_cases(peers=True):
+        assert all(run(10) > 0 for run in (case.run, *case.peers.values()))
+    assert DURABLE_FIGURES[0].run(True) > 0

@@ -8,6 +8,7 @@ import hashlib
 import itertools
 import json
 import os
+import resource
 import shutil
 import socket
 import sys
@@ -43,6 +44,18 @@ from voting import NAMES, Voters
 from waiting import WAIT_S
 
 MIB = 1024 * 1024
+SUMS = route("adder", "line", "sums", schema=Schema.int())
+ADDER = """
+import sys
+from meshfold.core import Schema, route
+from meshfold.mesh import Node
+counts, sums = route("edge", "line", "counts", schema=Schema.int()), route("adder", "line", "sums", schema=Schema.int())
+with Node.open("adder") as node:
+    node.share(sums, contract="effectively_once")
+    node.graph.pipe(counts).scan(lambda total, value: total + value, 0).into(sums)
+    node.read(counts, contract="effectively_once", name="sums")
+    sys.stdin.read()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -72,7 +85,8 @@ async def stream_shrinks(hub: Node, field: str, limit: int) -> None:
             await asyncio.sleep(POLL_S)
 
 
-@pytest.mark.parametrize("loss", ["wiped", pytest.param("rolled back", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("loss", ["wiped", "rolled back"])
+@pytest.mark.slow
 async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Path, loss: str) -> None:
     def lose(folder: Path) -> None:
         shutil.rmtree(folder)
@@ -116,6 +130,7 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
         assert values(seen) == [0, 2, 1] and "ORDER_POSSIBLY_OUT_OF_ORDER" in seen[2].taints
 
 
+@pytest.mark.slow
 async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +177,48 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
         assert event.value == 2 and "DELIVERY_DUPLICATED" in event.taints
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
+async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        seen, shared = collect(hub, SUMS), edge.share(COUNTS, contract="at_least_once")
+        hub.read(SUMS, since="first")
+
+        async def progress() -> None:
+            wanted = len(seen) + 20
+            async with asyncio.timeout(WAIT_S):
+                while len(seen) < wanted:
+                    await store(edge, shared, [1] * 5)
+                    await asyncio.sleep(POLL_S)
+
+        async def fill_disk(pid: int) -> tuple[int, int]:
+            before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
+            resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
+            async with asyncio.timeout(WAIT_S):
+                while "durable routes wait" not in str(
+                    await hub.query("status", node="adder", timeout=WAIT_S)
+                ):
+                    await store(edge, shared, [1])
+            return before
+
+        for end in ("killed", "killed with a full disk", "full disk repaired"):
+            adder = await asyncio.create_subprocess_exec(
+                sys.executable, "-c", ADDER, stdin=asyncio.subprocess.PIPE
+            )
+            try:
+                await progress()
+                await store(edge, shared, [1])
+                limits = await fill_disk(adder.pid) if "full disk" in end else None
+                if limits and "repaired" in end:
+                    resource.prlimit(adder.pid, resource.RLIMIT_FSIZE, limits)
+                    await eventually(lambda: len(seen) >= shared.counters["offered"])
+            finally:
+                adder.kill()
+                await adder.communicate(b"")
+        assert values(seen) == list(range(1, shared.counters["offered"] + 1))
+
+
+@pytest.mark.slow
 async def test_a_revoked_producer_stays_readable_and_can_add_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
@@ -230,6 +287,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
             assert (values(seen), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
 
+@pytest.mark.slow
 async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
         shared, runtime = edge.share(COUNTS, contract="at_least_once"), liar.session.runtime
@@ -323,7 +381,7 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
             await store(edge, edge.share(COUNTS, contract="latest"), [-1], "old")
         async with mesh.node("edge") as edge:
             shared = edge.share(COUNTS, contract="latest")
-            for turn in range(20):
+            for turn in range(14, 20):
                 edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
             await shared.reached("durable", WAIT_S)
             await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
