@@ -74,7 +74,7 @@ def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) ->
         (("join", "--dir", "j", "--creds", "/dev/zero"), "/dev/zero has more than"),
         (("node", "run"), "--dir"),
         (("node", "run", "--dir", "nothing-here"), "meshfold invite"),
-        (("bench", "everything"), "mesh or all"),
+        (("bench", "everything"), "durable or all"),
     ],
     ids=lambda value: " ".join(value)[:60] if isinstance(value, tuple) else "",
 )
