@@ -31,7 +31,7 @@ NEEDS_MESH = {
     "25_network_on_two_nodes",
 }
 NEEDS_JAEGER = {"05_a_trace_in_jaeger"}
-SLOW = {"32_offline_site"}
+SLOW = {"30_work_queue", "31_surviving_aggregation", "32_offline_site"}
 EXAMPLES = sorted(path.name for path in HERE.iterdir() if re.match(r"\d\d_", path.name))
 
 
