@@ -289,6 +289,11 @@ impl Node {
         self.stages.iter().any(|stage| stage.takes_events)
     }
 
+    /// Whether the node is an actor that consists of one callback.
+    pub(crate) fn is_function_actor(&self) -> bool {
+        self.stages.len() == 1 && self.foreign() == 1 && &*self.label == "actor"
+    }
+
     /// Return the number of callbacks.
     pub(crate) fn foreign(&self) -> usize {
         let foreign = |stage: &&Stage| matches!(stage.run, Run::Foreign(_));

@@ -13,11 +13,7 @@ import pytest
 from meshfold._native import edges
 from meshfold.core import EncodeError, Event, Graph, Schema, SchemaMismatch, WiringError, WouldBlock, field
 from meshfold.core.actors import Actor, In, Network, NetworkEvent, Out, Tick, actor, by_key
-
-
-@actor
-def double(value: int) -> int:
-    return 2 * value
+from sample_actors import double, results
 
 
 @actor
@@ -80,13 +76,6 @@ class Sum(Actor):
 @pytest.fixture
 def graph() -> Graph:
     return Graph(name="kiln")
-
-
-def results(graph: Graph, net: Network, port: str) -> list[Any]:
-    """The values of a port from now on."""
-    found: list[Any] = []
-    graph.observe(net.route(port), lambda event: found.append(event.value), replay_latest=False)
-    return found
 
 
 def started(graph: Graph, made: Any, **options: Any) -> Network:
@@ -187,7 +176,7 @@ def test_two_networks_of_one_name_do_not_run_the_same_actor(graph: Graph) -> Non
         started(graph, double)
 
 
-def test_ports_are_inherited_and_an_instance_belongs_to_one_place(graph: Graph) -> None:
+def test_r01_ports_are_inherited_and_an_instance_belongs_to_one_place(graph: Graph) -> None:
     class Half(Sum):
         rest = Out(int)
 
@@ -480,7 +469,7 @@ def test_r06_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph)
     assert order == [("each", 0), ("each", 1), ("each", 2), ("last", 2), ("each", -1)]
 
 
-def test_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> None:
+def test_r08_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> None:
     net = started(graph, Sum)
     found, steps = results(graph, net, "it.out"), results(graph, net, "it.steps")
     for value in (1, -1, -2, -3, -4, -5, 10):
@@ -498,7 +487,7 @@ def test_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> N
     assert graph.failures()[0] == graph.operators()[0].failed == 5
 
 
-def test_a_failure_is_reported_with_its_tick_and_inputs(graph: Graph) -> None:
+def test_r09_a_failure_is_reported_with_its_tick_and_inputs(graph: Graph) -> None:
     @actor
     def divide(value: int, by: int) -> float:
         return value / by
@@ -511,7 +500,7 @@ def test_a_failure_is_reported_with_its_tick_and_inputs(graph: Graph) -> None:
     assert failed == NetworkEvent(kind="failed", actor="it", tick=ids[1], attempt=1, error=error, inputs=ids)
 
 
-def test_the_first_result_of_a_tick_stands(graph: Graph) -> None:
+def test_r08_the_first_result_of_a_tick_stands(graph: Graph) -> None:
     ticks: list[Tick[None]] = []
 
     class Twice(Actor):
@@ -640,7 +629,7 @@ def test_actors_are_operators_in_listings_lineage_and_diagrams(graph: Graph) -> 
     assert [entry.name for entry in graph.manifest().operators] == ["desk/first", "desk/second"]
 
 
-def test_a_slow_reader_of_reports_is_told_what_it_missed(graph: Graph) -> None:
+def test_r17_a_slow_reader_of_reports_is_told_what_it_missed(graph: Graph) -> None:
     net = started(graph, Sum)
     graph.publish_many(net.route("it.value"), [-1] * 1100)
     assert len(list(net.events(timeout=0))) == 1024

@@ -136,7 +136,7 @@ impl GraphBase {
         Ok(object)
     }
 
-    /// Call the only function that a deferred event leads to. This thread owns the turn meanwhile.
+    /// Call the only function, or chain of functions, that a deferred event leads to. This thread owns the turn meanwhile.
     fn call_before(
         &self,
         py: Python<'_>,
@@ -149,7 +149,7 @@ impl GraphBase {
         state.owner = me();
         drop(state);
         let mut interrupted = None;
-        let outcome = match callback.as_deref() {
+        let mut outcome = match callback.as_deref() {
             Some(Callback::Node(functions)) => {
                 let result = match beside {
                     None => functions.call(py, self, function, slice::from_ref(value)),
@@ -163,6 +163,20 @@ impl GraphBase {
         };
         drop(callback);
         let mut state = self.unsettled();
+        while let Some((next, value)) = state.engine.pass_on(&outcome) {
+            let callback = state.callback(next);
+            drop(state);
+            outcome = match callback.as_deref() {
+                Some(Callback::Node(functions)) => outcome_of(
+                    py,
+                    functions.run(py, self, Some(0), &value),
+                    &mut interrupted,
+                ),
+                _ => Outcome::Discard,
+            };
+            drop(callback);
+            state = self.unsettled();
+        }
         if let Some((call, outcome)) = state.engine.called(outcome) {
             state.engine.resume(call, outcome);
             return self.turn(py, state, interrupted);

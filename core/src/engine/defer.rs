@@ -6,7 +6,8 @@
 //! called with each event at once:
 //! - direct observers, if nothing else reads the route
 //! - a single callback of an operator, perhaps after a join, if nothing else is reached; its result is deferred with
-//!   the event
+//!   the event. A chain of actors that are plain functions counts as one callback: the ports between them get their
+//!   events when somebody looks
 //!
 //! Invariants
 //! - While events are deferred, the engine is idle. No thread runs a turn, except to call such a callback.
@@ -16,14 +17,14 @@
 
 use std::mem::{replace, take};
 
-use super::path::{Intake, Path};
+use super::path::{Intake, Link, Path};
 use super::vectorized::{Execution, Load};
 use super::{Call, Engine, Made, Moment, Outcome, Step};
 use crate::operator::chunk::Times;
 use crate::operator::{Batch, Chunk, Column, Item};
 use crate::payload::Payload;
 use crate::taint;
-use crate::value::Value;
+use crate::value::{Codec, Value};
 
 /// Maximum number of deferred events.
 pub const DEFERRED_MAX: usize = 1024;
@@ -61,6 +62,11 @@ pub(super) struct Deferred {
     /// The results of the callback, and the rows that they belong to.
     results: Vec<Value>,
     rows: Vec<u32>,
+    /// In a chain of actors: all of them, and the results of each but the last.
+    chain: Vec<Link>,
+    between: Vec<Vec<Value>>,
+    /// How many actors of the chain have returned a result for the event `called`.
+    passed: usize,
     /// The event with which the callback is being called.
     called: Option<(Payload, Moment)>,
     /// Set if the callback uses the engine: its event then gets a turn, which waits for the callback's result.
@@ -78,6 +84,12 @@ impl Engine {
         };
         self.deferred.route = Some(route);
         self.deferred.function = function;
+        if let Some(reach) = &self.routes[route].reach {
+            self.deferred.chain.clone_from(&reach.chain);
+            self.deferred
+                .between
+                .resize(reach.chain.len().saturating_sub(1), Vec::new());
+        }
         self.deferred.observed = self.only_observed(route) && !self.edges_of(route).is_empty();
         self.deferred.next = self.routes[route].next_seq;
         self.deferred.taints = taint::normalize(self.routes[route].marks);
@@ -119,15 +131,39 @@ impl Engine {
         self.nodes.get(&id)?.beside()
     }
 
+    /// Keep the result of an actor in a chain, and return the next actor with the value to call it with. If this returns
+    /// None, pass the result to `called`.
+    #[inline]
+    pub fn pass_on(&mut self, outcome: &Outcome) -> Option<(u32, Value)> {
+        let waiting = &mut self.deferred;
+        let (next, _) = *waiting.chain.get(waiting.passed + 1)?;
+        let (Outcome::Value(value), Some(_)) = (outcome, &waiting.called) else {
+            return None;
+        };
+        let sink = waiting.chain[waiting.passed].1;
+        let value = match (self.routes[sink].codec, value) {
+            (Codec::Float, Value::Float(_)) | (Codec::Int, Value::Int(_)) => value.clone(),
+            (codec, _) => Value::decode(
+                codec,
+                Some(&value.encode(codec, sink).filter(Payload::is_inline)?),
+                sink,
+            ),
+        };
+        waiting.between[waiting.passed].push(value.clone());
+        waiting.passed += 1;
+        Some((next, value))
+    }
+
     /// Handle the result of the callback that `defer` returned. If this returns a call, the event is in its turn now:
     /// continue with `resume`.
     pub fn called(&mut self, outcome: Outcome) -> Option<(Call, Outcome)> {
         if let Some(call) = self.deferred.call.take() {
             return Some((*call, outcome));
         }
+        let last = self.deferred.passed == self.deferred.between.len();
         let result = match outcome {
-            Outcome::Value(value) if self.fits(&value) => Some(value),
-            Outcome::Discard => None,
+            Outcome::Value(value) if last && self.fits(&value) => Some(value),
+            Outcome::Discard if last => None,
             outcome => {
                 // A failure, or a result that does not fit into a column.
                 self.settle();
@@ -136,6 +172,7 @@ impl Engine {
         };
         let waiting = &mut self.deferred;
         let (payload, now) = waiting.called.take()?;
+        waiting.passed = 0;
         if let Some(value) = result {
             waiting.rows.push(waiting.payloads.len() as u32);
             waiting.results.push(value);
@@ -153,11 +190,8 @@ impl Engine {
 
     /// Whether the engine can encode a result of the callback for its route.
     fn fits(&self, value: &Value) -> bool {
-        let node = self
-            .deferred
-            .function
-            .and_then(|(id, _)| self.nodes.get(&id));
-        let sink = node.and_then(|node| node.outputs().next());
+        let last = self.deferred.chain.last().map(|(_, sink)| *sink);
+        let sink = last.or_else(|| self.nodes.get(&self.deferred.function?.0)?.outputs().next());
         sink.is_some_and(|sink| value.encode(self.routes[sink].codec, sink).is_some())
     }
 
@@ -187,11 +221,22 @@ impl Engine {
 
     fn settle_open(&mut self) -> bool {
         if let Some(route) = self.deferred.route.take() {
+            let passed = self
+                .deferred
+                .between
+                .iter_mut()
+                .take(take(&mut self.deferred.passed));
+            let passed: Vec<Value> = passed.filter_map(Vec::pop).collect();
             if !self.deferred.payloads.is_empty() {
                 self.work_off(route);
             }
             if let Some((payload, now)) = self.deferred.called.take() {
                 self.publish_plain(route, payload, now);
+                for value in passed {
+                    if let Step::Apply(call) = self.step() {
+                        self.resume(*call, Outcome::Value(value));
+                    }
+                }
                 // There is no other work, so this call is the next step.
                 if let Step::Apply(call) = self.step() {
                     self.deferred.call = Some(call);
@@ -228,6 +273,13 @@ impl Engine {
         let mut execution = Execution::default();
         self.land_loads(&mut execution, route, vec![Load::Chunk(chunk, landing)]);
         self.travel(execution);
+        for link in 0..self.deferred.between.len() {
+            let results = take(&mut self.deferred.between[link]);
+            if let Some(Step::ApplyRun(call)) = self.next.take() {
+                let made = made_of(&call.batches, len, (0..len as u32).collect(), results);
+                self.resume_run(*call, made);
+            }
+        }
         if self.deferred.function.is_some()
             && let Some(Step::ApplyRun(call)) = self.next.take()
         {
@@ -265,7 +317,6 @@ mod tests {
     use super::*;
     use crate::engine::{Kind, Step};
     use crate::node::Spec;
-    use crate::value::Codec;
 
     const TAG: [u8; 8] = [1; 8];
 

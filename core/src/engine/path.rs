@@ -3,7 +3,7 @@
 //! - `Deferred` saves the turn: up to 1,024 events are processed together, in columns. It is used for an event with
 //!   only a value that follows another one like it, if nobody can see when it is processed. So it must not reach a
 //!   queue, mailbox, credit, trace or timer. It may reach either direct observers or a single callback, which are
-//!   called at once.
+//!   called at once. So are the callbacks of a chain of actors that are plain functions.
 //! - `Direct` saves the turn, too. It is used for an event with only a value, if only direct observers read the route.
 //! - `Turn` saves the input queue. It is used for an event with only a value, if the engine is idle, and the route has
 //!   no gate, declared bound, owner or time to live.
@@ -16,6 +16,9 @@ use super::{Engine, Kind};
 use crate::event::{EventId, root_trace};
 use crate::node::{Node, Sink};
 use crate::value::Codec;
+
+/// Maximum number of actors in a chain whose results are deferred.
+const CHAIN_MAX: usize = 64;
 
 /// What is published on a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +58,13 @@ pub(super) struct Reach {
     quiet: bool,
     /// The callback (node, function), if nothing else is reached except a join before it and a route that nobody reads.
     function: Option<(u32, usize)>,
+    /// The actors, if nothing else is reached than a chain of plain functions.
+    pub(super) chain: Vec<Link>,
     routes: Vec<usize>,
 }
+
+/// An actor that is one function, as (node, route of its results).
+pub(super) type Link = (u32, usize);
 
 impl Engine {
     /// Return the cheapest path that gives the same results as a turn for each event.
@@ -100,13 +108,16 @@ impl Engine {
             && self.transcript.is_none()
             && !self.tracer.is_on();
         if plain
-            && self.reaches(route)
+            && self.is_plain_from(route)
             && let Some(reach) = &self.routes[route].reach
         {
+            if let Some((first, _)) = reach.chain.first() {
+                return Path::Deferred(Some((*first, 0)));
+            }
             let node = |id: &u32| self.nodes.get(id);
             let known = |node: &Node| node.stages.len() == 1 || node.beside().is_some();
             let function = reach.function.filter(|(id, _)| node(id).is_some_and(known));
-            if reach.quiet || function.is_some() || self.only_observed(route) {
+            if reach.columns && (reach.quiet || function.is_some() || self.only_observed(route)) {
                 return Path::Deferred(function);
             }
         }
@@ -128,6 +139,15 @@ impl Engine {
 
     /// Whether events of a route can continue in columns.
     fn reaches(&mut self, route: usize) -> bool {
+        self.is_plain_from(route)
+            && self.routes[route]
+                .reach
+                .as_ref()
+                .is_some_and(|reach| reach.columns)
+    }
+
+    /// Bring the reach of a route up to date. Returns whether it has a faster path, and no bound or time to live.
+    fn is_plain_from(&mut self, route: usize) -> bool {
         let known = self.routes[route].reach.as_ref();
         if known.is_none_or(|reach| reach.topology != self.topology) {
             let reach = self.look_around(route);
@@ -138,7 +158,9 @@ impl Engine {
             r.expires == i64::MAX && !r.bound.is_declared()
         };
         let reach = self.routes[route].reach.as_ref();
-        reach.is_some_and(|reach| reach.columns && reach.routes.iter().all(plain))
+        reach.is_some_and(|reach| {
+            (reach.columns || !reach.chain.is_empty()) && reach.routes.iter().all(plain)
+        })
     }
 
     /// Find out what can be reached from a route.
@@ -187,14 +209,41 @@ impl Engine {
             |at: &usize| !matches!(self.routes[*at].codec, Codec::Json | Codec::Foreign);
         let here = routes.iter().all(lies_here);
         let function = self.only_function(route).filter(|_| ok && here);
+        // A failure of an actor names its event, which a column does not keep.
+        let acts = nodes.iter().any(|id| self.nodes[id].is_function_actor());
         Reach {
             topology: self.topology,
+            chain: self
+                .chain_from(route)
+                .filter(|_| ok && here)
+                .unwrap_or_default(),
             function,
             // Callbacks are called in the order of the values, whichever route they are on.
-            columns: ok && (calls == 0 || (calls == 1 && !direct)),
+            columns: ok && !acts && (calls == 0 || (calls == 1 && !direct)),
             quiet: quiet && calls == 0 && !direct && here,
             routes,
         }
+    }
+
+    /// Follow connections and actors that are plain functions, up to a route that nobody reads.
+    fn chain_from(&self, mut route: usize) -> Option<Vec<Link>> {
+        let mut chain = Vec::new();
+        while let [edge] = self.routes[route].edges[..] {
+            route = match self.edges.get(&edge)?.kind {
+                Kind::Forward(sink, _) => sink,
+                Kind::Port(id, ..) if chain.len() < CHAIN_MAX => {
+                    let node = self
+                        .nodes
+                        .get(&id)
+                        .filter(|node| node.is_function_actor())?;
+                    let sink = node.outputs().next()?;
+                    chain.push((id, sink));
+                    sink
+                }
+                _ => return None,
+            };
+        }
+        self.routes[route].edges.is_empty().then_some(chain)
     }
 
     /// Return the callback (node, function) of a route, if nothing else is reached except a join before it and a route

@@ -30,7 +30,18 @@ if TYPE_CHECKING:
     from meshfold.core.operators.stage import Stage
     from meshfold.core.schema import Schema
 
-__all__ = ("HOOKS", "Actor", "Blueprint", "FunctionActor", "Native", "NativeActor", "Run", "Wiring", "actor")
+__all__ = (
+    "HOOKS",
+    "Actor",
+    "Blueprint",
+    "FunctionActor",
+    "Native",
+    "NativeActor",
+    "Run",
+    "Wiring",
+    "actor",
+    "function_of",
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -206,6 +217,13 @@ class _Calling(Actor):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _instance_of, (self._source,), vars(self)
+
+
+def function_of(made: Actor) -> Callable[..., Any] | None:
+    """Return the function that an actor was made from, if any."""
+    return (
+        getattr(getattr(made, "_source", None), "__wrapped__", None) if isinstance(made, _Calling) else None
+    )
 
 
 def _instance_of(function: FunctionActor[..., Any]) -> Actor:

@@ -43,7 +43,7 @@ def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
     # A queue that drops, coalesces or spills to disk never blocks, so it breaks a cycle.
     gates = {info.edge for info in credit_of_edges(graph) if info.gate}
     for number, connection in connections(graph).items():
-        if not connection.queued or number in gates:
+        if number in gates if connection.queued else connection.policy.backpressure != "isolate":
             leads(connection.source.text, connection.sink.text)
     for number, mailbox in installed_mailboxes(graph).values():
         if number in gates:

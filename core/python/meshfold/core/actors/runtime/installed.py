@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
-from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring
+from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold.core.actors.design.member import DEAD_LETTERS
 from meshfold.core.actors.policy import DeadLetter, Skip
 from meshfold.core.actors.ports import ByKey
@@ -88,6 +88,9 @@ class InstalledActor(Closing):
             native = member.actor.native()
             self._form = " ".join([member.spec.use, *(stage.kind for stage in native.stages)])
             native = self._with_dead_letters(native)
+        elif (function := self._plain_function(saved)) is not None:
+            stage = Stage("foreign", {"way": "map"}, function=function)
+            native, self._form = Native([stage], *member.ports), "function"
         else:
             native, self._form = self._with_step(saved), _INBOX
         self.number = self._install(native)
@@ -116,6 +119,15 @@ class InstalledActor(Closing):
         )
         self._host.reports.add(letter)
         return letter
+
+    def _plain_function(self, saved: Saved | None) -> Callable[..., Any] | None:
+        """Return the function of an actor that needs no ticks, because it only maps one value to a scalar."""
+        member = self.member
+        direct = member.run == "inline" and member.policies == [Skip()] and self._host.changed is None
+        maps = len(member.inputs) == len(member.outputs) == 1 and all(
+            port.schema.codec is None for port in member.outputs.values()
+        )
+        return function_of(member.actor) if direct and maps and not (saved and saved.waiting) else None
 
     def _with_step(self, saved: Saved | None) -> Native:
         """Make the step and, unless each tick can run in the turn of its events, the worker. Return the stages."""
@@ -203,7 +215,7 @@ class InstalledActor(Closing):
         graph = self._host.graph
         stages = save_operator(graph, self.number)
         if self.step is None:
-            return Saved(self._form, stages, self.member.memory, waiting_in(graph, self.number), False)
+            return Saved(self._form, stages, self._began[1], waiting_in(graph, self.number), False)
         gauges, memory = self.step.gauges(), self.step.memory
         aside = gauges["unsent"] + gauges["dead"]
         # An edit that is undone must not lose the fields that only the earlier state has.
