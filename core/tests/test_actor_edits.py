@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pytest
 from meshfold._native import edges
@@ -266,3 +267,50 @@ def test_r33_compose_prefixes_names_and_refuses_loose_ends(graph: Graph) -> None
         found = results(graph, net, "right.Sum")
         feed(net, 1, 1, port="left.Numbers")
     assert found == [1, 3]
+
+
+def test_r30_an_added_actor_that_cannot_start_takes_no_event_away(graph: Graph, net: Network) -> None:
+    class Late(Broken):
+        def start(self, tick: Tick[None]) -> None:
+            graph.publish(net.route("it.value"), 1)
+            super().start(tick)
+
+    net.add("it", double)
+    net.add("total", Total)
+    net.connect("it.out", "total.value")
+    found = results(graph, net, "total.out")
+    net.start()
+    with pytest.raises(OSError, match="in use"), net.edit():
+        net.disconnect("it.out", "total.value")
+        net.add("late", Late)
+        net.connect("it.out", "late.value")
+    assert found == [2]
+
+
+def test_r30_a_network_stops_if_an_edit_cannot_be_undone(graph: Graph, net: Network) -> None:
+    works = [True, False, True]
+
+    class Moody(Total):
+        def start(self, tick: Tick[Any]) -> None:
+            if not works.pop():
+                tick.fail("not now")
+
+    net.add("it", Moody)
+    found = results(graph, net, "it.out")
+    feed(net, 1)
+    with pytest.raises(WiringError, match="not now"):
+        net.replace("it", Broken)
+    assert graph.operators() == []
+    feed(net, 1)
+    assert found == [1, 2]
+
+
+@pytest.mark.parametrize("run", ["inline", "thread"])
+def test_publishing_on_an_input_that_is_starting_is_an_error_and_no_deadlock(net: Network, run: Run) -> None:
+    class Early(Total):
+        def start(self, tick: Tick[Any]) -> None:
+            net.publish("it.value", 1)
+
+    net.add("it", Early, run=run)
+    with pytest.raises(WiringError, match="another thread"):
+        net.start()

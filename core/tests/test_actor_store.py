@@ -21,6 +21,7 @@ from meshfold.core.actors import (
     Actor,
     In,
     Network,
+    Out,
     Stop,
     Tick,
 )
@@ -142,9 +143,44 @@ def test_r08_a_state_that_cannot_be_saved_fails_its_tick(store: Keyspace) -> Non
 def test_a_state_that_cannot_be_read_is_an_error_at_the_start(store: Keyspace) -> None:
     graph = Graph()
     for data in (b"", b"\x01junk"):
-        store.put(("network", "desk", "actor", "it"), data)
+        store.put(("network", "desk", "actor", "it", 0), data)
         net = Network(graph, "desk", store=store)
         net.add("it", Total)
         with pytest.raises(StoreDamaged):
             net.start()
         assert graph.operators() == []
+
+
+def test_an_actor_that_is_added_later_finds_its_state_unless_it_was_removed(store: Keyspace) -> None:
+    found: list[Any] = []
+    for _ in range(2):
+        graph = Graph()
+        with Network(graph, "desk", store=store) as net:
+            net.start()
+            net.add("it", Total)
+            found = results(graph, net, "it.out")
+            feed(net, 1)
+            assert net.drain()
+            net.remove("it")
+            net.add("it", Total)
+            feed(net, 10)
+            assert net.drain()
+    assert found == [11, 10]
+
+
+def test_a_large_queue_is_stored_in_parts(store: Keyspace) -> None:
+    class Size(Actor):
+        wait = "zip"
+        value, pulse, out = In(bytes), In(int), Out(int)
+
+        def run(self, tick: Tick[None]) -> None:
+            tick.done(out=len(tick[self.value]))
+
+    for port, value, parts, sizes in (("value", bytes(5 << 20), 2, []), ("pulse", 0, 1, [5 << 20])):
+        graph = Graph()
+        with Network(graph, "desk", store=store) as net:
+            net.add("it", Size)
+            found = results(graph, net, "it.out")
+            feed(net, value, port=f"it.{port}")
+            assert net.drain()
+        assert (len([*store.keys("network", "desk", "actor")]), found) == (parts, sizes)

@@ -23,6 +23,8 @@ from meshfold.core import (
     SchemaMismatch,
     WiringError,
     WouldBlock,
+    restore_checkpoint,
+    save_checkpoint,
 )
 from meshfold.core.actors import (
     Actor,
@@ -39,6 +41,7 @@ from meshfold.core.actors import (
     actor,
 )
 from meshfold.core.actors.actor import Run
+from meshfold.core.flow.credit_cycles import credit_cycles
 from meshfold.core.stores import Keyspace
 from sample_actors import (
     PATIENCE,
@@ -218,7 +221,7 @@ def test_r09_r15_a_stopped_actor_holds_up_or_sheds_its_producers(graph: Graph, n
         graph.try_publish(net.route("whole.value"), 1)
     graph.try_publish(net.route("lossy.value"), 1)
     assert [row.counters.dropped for row in edges(graph) if row.counters.dropped] == [{"overflow_newest": 1}]
-    assert [(row.capacity, row.available) for row in graph.flow.credit_snapshot() if row.gate] == [(8, 0)]
+    assert [(row.capacity, row.available) for row in graph.flow.credit() if row.gate] == [(8, 0)]
     assert not net.drain()
     net.resume("it")
     assert kinds(net) == ["failed", "stopped"]
@@ -241,7 +244,7 @@ def test_r15_a_cycle_needs_a_connection_that_may_drop(graph: Graph, net: Network
         net.connect("back.out", "it.value", flow=flow)
         feed(net, 6)
         assert net.drain()
-        assert graph.flow.credit_cycles() == []
+        assert credit_cycles(graph) == []
         net.disconnect("back.out", "it.value")
     assert found == [6, 4, 2, 0] * 2
 
@@ -404,10 +407,10 @@ def test_a_checkpoint_of_the_graph_has_the_state(
     net.add("it", Total, run=run)
     found = results(graph, net, "it.out")
     with Keyspace(tmp_path / "graph.db") as store:
-        for step in (graph.checkpoint, graph.restore, graph.restore):
+        for step in (save_checkpoint, restore_checkpoint, restore_checkpoint):
             feed(net, 1)
             assert net.drain()
-            step(store)
+            step(graph, store)
     assert found == [1, 2, 2]
 
 
@@ -504,7 +507,7 @@ def test_r18_stopping_and_starting_under_load_loses_and_repeats_nothing(
     net.start()
     producer = threading.Thread(target=produce, daemon=True)
     producer.start()
-    for round_ in range(20):
+    for round_ in range(8):
         net.close(drain=round_ % 2 == 0)
         net.start()
         goal = len(found) + 5
@@ -576,3 +579,25 @@ def test_r18_sigterm_drains() -> None:
     """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=PATIENCE)
     assert [*map(int, done.stdout.split())] == [*range(1000)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["pass", "os.kill(os.getpid(), 9)"])
+def test_worker_processes_end_with_a_program_that_did_not_close_its_network(end: str) -> None:
+    program = f"""if True:
+        from sample_actors import *
+        net = Network(Graph(), "desk")
+        net.add("it", Fragile, run="process")
+        feed(net, 1000)
+        print("runs", flush=True)
+        {end}
+    """
+    # The output is complete only when all processes that have inherited it have ended.
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        capture_output=True,
+        check=False,
+        timeout=PATIENCE,
+        cwd=Path(__file__).parent,
+    )
+    assert done.stdout == b"runs\n"

@@ -354,7 +354,8 @@ class Network(Closing):
         No event sees only some of them. Ticks of actors that leave get 30 s to end, and are repeated after that.
 
         :raises WiringError: in an observer or an actor of this network
-        :raises Exception: at the end of the block, the errors of `start`; the network runs as before
+        :raises Exception: at the end of the block, the errors of `start`; the network runs as before. If a replaced
+            actor cannot start again, the network stops and keeps its events
         """
         self._runtime.require_outside()
         with self._lock:
@@ -401,11 +402,13 @@ class Network(Closing):
 
         :param port: the actor and its input, such as `first.value`, or an exposed name
         :raises EncodeError: if the value does not fit the type of the input; nothing was published
-        :raises WiringError: if there is no such input, or it runs on another node
+        :raises WiringError: if there is no such input, it runs on another node, or an actor calls this while the input starts
         :raises QueueFull: if 1,048,576 values are kept
         """
         slot = self._slots.get(port) or self._slot(port)
         if slot is None:
+            if self._runtime.changer is not None:
+                self._runtime.require_outside()
             with self._lock:
                 if (slot := self._slot(port)) is None:
                     return self._design.publish(port, value)
@@ -453,7 +456,7 @@ class Network(Closing):
                     if drain:
                         self._runtime.drain(timeout, closing=True)
                 finally:
-                    self._runtime.stop(end - time.monotonic())
+                    self._runtime.stop(max(end - time.monotonic(), min(timeout, 1.0)))
 
     def serve(self, *, timeout: float = TIMEOUT_S) -> None:
         """Start the network, and wait for SIGTERM, Ctrl-C or `close`. Then drain and stop. Raises the errors of both.

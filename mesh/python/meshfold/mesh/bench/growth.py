@@ -18,7 +18,7 @@ from time import perf_counter_ns
 from meshfold.core import Event, Graph, Route, Schema, route
 from meshfold.mesh.bench.reference import Figure
 
-__all__ = ("GROWTH_FIGURES",)
+__all__ = ("GROWTH_FIGURES", "apart", "resident")
 
 #: Whatever takes longer is broken, not slow.
 PROCESS_S = 600.0
@@ -80,7 +80,7 @@ def fan_out(quick: bool) -> float:
     return _best_ratio(cost(1000), cost(_FEW), 3 if quick else 9)
 
 
-def _resident() -> float:
+def resident() -> float:
     """Memory of this process, in MB."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * _PAGE / 1e6
@@ -90,12 +90,12 @@ def rest(count: int) -> float:
     """MB that so many routes of one graph take."""
     graph = Graph()
     graph.flow.declare(_floats(1)[0])
-    before = _resident()
+    before = resident()
     routes = _floats(count)
     for at in routes:
         graph.flow.declare(at)
     assert len(graph.routes()) == count
-    return _resident() - before
+    return resident() - before
 
 
 def flat(count: int) -> float:
@@ -107,13 +107,14 @@ def flat(count: int) -> float:
         for number in range(count):
             graph.publish(at, float(number))
             if number == count // 10:
-                before = _resident()
-        return _resident() - before
+                before = resident()
+        return resident() - before
 
 
-def _apart(what: str, count: int) -> float:
+def apart(module: str, what: str, count: int) -> float:
+    """Return a figure that a module measures in a process of its own."""
     done = subprocess.run(
-        [sys.executable, "-m", "meshfold.mesh.bench.growth", what, str(count)],
+        [sys.executable, "-m", module, what, str(count)],
         check=True,
         capture_output=True,
         text=True,
@@ -125,12 +126,12 @@ def _apart(what: str, count: int) -> float:
 def routes_at_rest(quick: bool) -> float:
     """MB of 100,000 routes (with `quick` of 10,000, times ten)."""
     count = _MANY_QUICK if quick else _MANY
-    return _apart("rest", count) * (_MANY / count)
+    return apart(__name__, "rest", count) * (_MANY / count)
 
 
 def memory_flat(quick: bool) -> float:
     """MB that a graph grows by over 10 million events (with `quick` 500,000)."""
-    return _apart("flat", 500_000 if quick else 10_000_000)
+    return apart(__name__, "flat", 500_000 if quick else 10_000_000)
 
 
 def import_core(quick: bool) -> float:

@@ -308,7 +308,7 @@ def schema() -> None:
 
 @app.command()
 def bench(
-    what: Annotated[str, typer.Argument(help="local, seal, mesh, durable or all")] = "all",
+    what: Annotated[str, typer.Argument(help="local, actors, seal, mesh, durable or all")] = "all",
     quick: Annotated[bool, typer.Option(help="one short run of each")] = False,
     peers: Annotated[bool, typer.Option(help="other libraries beside it, those that are installed")] = False,
     as_json: AsJson = False,
@@ -331,21 +331,27 @@ def bench(
         run_latency,
         with_peers,
     )
+    from meshfold.mesh.bench.actors import ACTOR_CASES, ACTOR_FIGURES
 
-    everything = (*LOCAL_CASES, *OPERATOR_CASES, *SEAL_CASES, *WIRE_CASES)
+    everything = (*LOCAL_CASES, *OPERATOR_CASES, *ACTOR_CASES, *SEAL_CASES, *WIRE_CASES)
     cases = {
         "local": (*LOCAL_CASES, *OPERATOR_CASES),
+        "actors": ACTOR_CASES,
         "seal": SEAL_CASES,
         "mesh": WIRE_CASES,
         "durable": (),
         "all": everything,
     }.get(what)
     if cases is None:
-        raise ConfigError(f"no benchmark {what!r}", fix="local, seal, mesh, durable or all", item=what)
+        raise ConfigError(
+            f"no benchmark {what!r}", fix="local, actors, seal, mesh, durable or all", item=what
+        )
     beside, missing = with_peers(cases) if peers and what not in ("mesh", "durable") else (cases, [])
     results = run_cases(beside, quick=quick)
     if what in ("local", "all"):
         results += run_figures(GROWTH_FIGURES, quick=quick)
+    if what in ("actors", "all"):
+        results += run_figures(ACTOR_FIGURES, quick=quick, runs=1)
     if what in ("mesh", "all"):
         latencies, absent = run_latency(quick=quick, peers=peers)
         results, missing = results + latencies, missing + absent

@@ -48,7 +48,6 @@ class _Child:
             given = (theirs, step.name, pickled, self.memory.save(step.name), step.concurrent)
             self._process = context.Process(target=serve, args=given, name=f"meshfold actor {step.name}")
             self._process.start()
-        atexit.register(self.kill)
 
     def give(self, ticks: list[Tick[Any]]) -> None:
         """Send ticks. If the process has ended, `wait` says so."""
@@ -112,7 +111,6 @@ class _Child:
         self._process.join(1.0)
         self.kill()
         self._process.join()
-        atexit.unregister(self.kill)
 
 
 class ProcessWorker(ThreadWorker):
@@ -129,8 +127,15 @@ class ProcessWorker(ThreadWorker):
             self._seat(self._begin, one)
         for one in began:
             one.result()
+        atexit.register(self._leave)
+
+    def _leave(self) -> None:
+        """End the processes of a program that did not close its network. Otherwise it would wait for them."""
+        self.halt()
+        self.join(time.monotonic())
 
     def join(self, end: float) -> None:
+        atexit.unregister(self._leave)
         for seat in self._seats:
             seat.thread.join(max(end - time.monotonic(), 0))
         self._joined.set()

@@ -1,8 +1,8 @@
 """Brings a graph to the state that a topology describes. Starting, editing and stopping are all the same change.
 
-1. The workers of actors that leave end their ticks.
+1. Additional actors start. The workers of actors that leave end their ticks.
 2. Between two turns, these actors are saved, and operators and connections are exchanged. No event is on its way then.
-3. New actors start. If one cannot, the change is made again in reverse.
+3. The other new actors start. If one cannot, the change is made again in reverse.
 4. Workers and timers run, and waiting events are delivered.
 """
 
@@ -75,6 +75,10 @@ class Runtime:
         self._saved: dict[object, tuple[str, Saved]] = {}
         self._shared: dict[str, Any] = {}
         self._recovered = False
+        #: the thread that starts or edits the network now
+        self.changer: int | None = None
+        #: whether a change could not be undone
+        self._broken = False
 
     @property
     def running(self) -> bool:
@@ -84,7 +88,8 @@ class Runtime:
     def require_outside(self) -> None:
         """Raise `WiringError` if this thread cannot wait for the network, because it is a part of it."""
         thread, name = threading.current_thread(), self._host.network
-        if in_turn(self._graph) or (isinstance(thread, WorkerThread) and thread.owner is self.reports):
+        works = isinstance(thread, WorkerThread) and thread.owner is self.reports
+        if works or self.changer == thread.ident or in_turn(self._graph):
             raise WiringError(
                 f"{name} cannot be changed or waited for by an observer or one of its actors",
                 fix="do it in another thread",
@@ -94,7 +99,16 @@ class Runtime:
     # Changing
 
     def run(self, topology: Topology) -> None:
-        """Start or change the network. If this raises, it runs as before."""
+        """Start or change the network. If this raises, it runs as before, or has stopped if it cannot."""
+        self.changer, self._broken = threading.get_ident(), False
+        try:
+            self._run(topology)
+        finally:
+            self.changer = None
+            if self._broken:
+                self.stop(TIMEOUT_S)
+
+    def _run(self, topology: Topology) -> None:
         members = self._here(topology)
         self._check(topology, members)
         initial = [
@@ -103,23 +117,24 @@ class Runtime:
             if actor_of(port) in members and members[actor_of(port)].key not in self.begun
         ]
         store = None if self._recovered else self.store
-        waiting, crashed = ([], False) if store is None else (store.waiting(members), store.crashed())
-        for name, member in members.items():
-            if store is not None and (saved := store.actor(name, member)) is not None:
-                self._saved[member.key] = (name, saved)
+        waiting = [] if store is None else store.waiting(members)
+        repeated = self._load(members)
         with contextlib.ExitStack() as held:
             try:
                 new = self._change(topology, held, TIMEOUT_S)
             except BaseException:
+                self._broken = self.running
                 restored = self._change(self._topology, held, TIMEOUT_S)
                 if self.running:
+                    self._broken = False
+                    self._forget_removed()
                     self._open(self._topology, restored)
                 raise
             for entry in waiting:
                 self.backlog.add(*entry)
             self._add_initial(initial, members, store)
-            for actor in new if crashed else ():
-                if actor.step is not None:
+            for actor in new:
+                if actor.step is not None and actor.name in repeated:
                     actor.step.control("repeated")
             self._forget_removed()
             self._recovered = True
@@ -129,6 +144,16 @@ class Runtime:
                 if self.store is not None:
                     self.store.start()
             self._open(topology, new)
+
+    def _load(self, members: dict[str, Member]) -> set[str]:
+        """Read the actors that an earlier process has stored. Return those that may have sent their results already."""
+        found: set[str] = set()
+        for name, member in members.items():
+            new = member.key not in self.begun and name not in self.actors
+            if self.store is not None and new and (saved := self.store.actor(name, member)) is not None:
+                self._saved[member.key] = (name, saved)
+                found.add(name)
+        return found if self.store is not None and self.store.crashed else set()
 
     def stop(self, timeout: float) -> None:
         """Stop the network, and keep its states and events.
@@ -200,6 +225,7 @@ class Runtime:
             if name not in self.actors or not self.actors[name].stays(member, wiring):
                 coming[name] = (member, wiring)
         leaving = [actor for name, actor in self.actors.items() if name in coming or name not in members]
+        early = self._start_early(coming, held) if self.running else []
         wires, placement = _wires(topology, members), self._placement
         if placement is not None:
             placement.prepare(self._crossings(topology))
@@ -227,7 +253,26 @@ class Runtime:
                 actor.worker.start()
         if placement is not None:
             placement.open()
-        return new
+        return [*early, *new]
+
+    def _start_early(
+        self, coming: dict[str, tuple[Member, Wiring]], held: contextlib.ExitStack
+    ) -> list[InstalledActor]:
+        """Take the additional actors from `coming` and start them unconnected, so that one that fails gets no event."""
+        names = [
+            name
+            for name, (member, _) in coming.items()
+            if member.key not in self.begun and name not in self.actors
+        ]
+        added = {name: coming.pop(name) for name in names}
+        if added:
+            if self.store is not None:
+                held.enter_context(self.store.lock)
+            between_turns(self._graph, lambda: self._exchange([], added, dict.fromkeys(self._edges), False))
+        for name in added:
+            if (worker := self.actors[name].worker) is not None:
+                worker.start()
+        return [self.actors[name] for name in added]
 
     def _exchange(
         self,

@@ -6,6 +6,7 @@ state. Ticks continue while a snapshot is written, so one write serves many. Onl
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import threading
 from collections.abc import Iterable, Mapping
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 __all__ = ("Store",)
 
 _VERSION: Final = 1
+#: An actor is stored in parts of this size, because a value of a keyspace is limited.
+_PART_BYTES: Final = 4 << 20
 #: How often to look for changes that nobody announces, such as those of native actors, in seconds.
 _LOOK_S: Final = 0.5
 #: The same while events wait for room.
@@ -57,13 +60,15 @@ class Store:
         self._rows: Rows = {}
         self._marks: dict[LocalStep, int] = {}
         self._failed = False
+        self._parts: dict[str, int] = {}
         self._written: dict[str, Saved] = {}
         self._thread: threading.Thread | None = None
 
     # Reading
 
+    @functools.cached_property
     def crashed(self) -> bool:
-        """Return whether the last run ended without `close`."""
+        """Whether the last run ended without `close`."""
         return self._keys.get("running") is not None
 
     def actor(self, name: str, member: Member) -> Saved | None:
@@ -71,9 +76,13 @@ class Store:
 
         :raises StoreDamaged: if it cannot be read
         """
-        data = self._keys.get(("actor", name))
-        if data is None:
-            return None
+        with self.lock:
+            # What this process has written or deleted belongs to an actor that was removed.
+            ours = name in self._written or self._keys.full_key(("actor", name, 0)) in self._rows
+            parts = [] if ours else [entry.value for entry in self._keys.scan("actor", name)]
+            if not parts:
+                return None
+            data, self._parts[name] = b"".join(parts), len(parts)
         form, stages, memory, waiting, queued = self._decode(
             name, data, tuple[str, list[bytes], bytes, int, bool]
         )
@@ -168,15 +177,13 @@ class Store:
             return
         key = self._keys.full_key
         for name in self._written.keys() - self._actors.keys():
-            self._rows[key(("actor", name))] = None
-            del self._written[name]
+            self._put_actor(name, b"")
+            del self._written[name], self._parts[name]
         for name, actor in self._actors.items():
             saved, before = actor.save(), self._written.get(name)
             if before is None or saved.stages != before.stages or saved.memory is not before.memory:
                 memory = saved.memory.save(name)
-                self._rows[key(("actor", name))] = _encode(
-                    saved.form, saved.stages, memory, saved.waiting, saved.queued
-                )
+                self._put_actor(name, _encode(saved.form, saved.stages, memory, saved.waiting, saved.queued))
                 self._written[name] = saved
             if actor.step is not None and (number := actor.step.gauges()["unconfirmed"]):
                 self._marks[actor.step] = number
@@ -189,6 +196,13 @@ class Store:
             self.take(spool)
         if last:
             self._rows[key("running")] = None
+
+    def _put_actor(self, name: str, data: bytes) -> None:
+        count = -(-len(data) // _PART_BYTES)
+        for part in range(max(count, self._parts.get(name, 0))):
+            piece = data[part * _PART_BYTES : (part + 1) * _PART_BYTES]
+            self._rows[self._keys.full_key(("actor", name, part))] = piece or None
+        self._parts[name] = count
 
     def take(self, spool: Spool) -> None:
         """Make the changes of a durable connection part of the next snapshot."""

@@ -1,0 +1,44 @@
+"""A work queue on disk: two workers, retries, and a dead letter that is repeated after a restart. Needs: nothing."""
+
+import tempfile
+from pathlib import Path
+
+from meshfold.core import Graph
+from meshfold.core.actors import Actor, In, Network, Out, Retry, Tick
+from meshfold.core.stores import Keyspace
+
+offline = {"printer-3"}
+
+
+class PrintLabel(Actor):
+    printer = In(str)
+    receipt = Out(str)
+
+    def run(self, tick: Tick[None]) -> None:
+        printer = tick[self.printer]
+        if printer in offline or (printer == "printer-2" and tick.attempt == 1):
+            raise ConnectionError(f"{printer} does not answer")
+        tick.done(receipt=f"printed on {printer} in attempt {tick.attempt}")
+
+
+def start(store: Keyspace) -> Network:
+    graph = Graph()
+    net = Network(graph, "labels", store=store)
+    net.add("print", PrintLabel, run="thread", workers=2, on_failure=Retry(2, backoff=0.01))
+    graph.observe(net.route("print.receipt"), lambda event: print(event.value))
+    graph.observe(net.route("print.dead_letters"), lambda event: print("put aside:", event.value.error))
+    net.start()
+    return net
+
+
+with tempfile.TemporaryDirectory() as folder:
+    with Keyspace(Path(folder) / "labels.db") as store, start(store) as net:
+        for number in (1, 2, 3, 4):
+            net.publish("print.printer", f"printer-{number}")
+        net.drain()
+
+    print("restart")
+    offline.clear()
+    with Keyspace(Path(folder) / "labels.db") as store, start(store) as net:
+        net.redrive("print")
+        net.drain()

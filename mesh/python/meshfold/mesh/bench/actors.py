@@ -1,0 +1,140 @@
+"""One process: what actors cost, in processor time of all threads. Memory is measured in a process of its own."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from time import process_time
+from typing import Any
+
+from meshfold.core import Graph
+from meshfold.core.actors import Actor, In, Network, Out, Tick, actor, template
+from meshfold.core.actors.actor import Run
+from meshfold.core.actors.network import Addable
+from meshfold.mesh.bench.growth import apart, resident
+from meshfold.mesh.bench.reference import Case, Figure
+
+__all__ = ("ACTOR_CASES", "ACTOR_FIGURES")
+
+_MANY = 10_000
+_HOPS = 8
+
+
+@actor
+def _increment(in_: float) -> float:
+    return in_ + 1.0
+
+
+class _Increment(Actor):
+    in_, out = In(float), Out(float)
+
+    def run(self, tick: Tick[None]) -> None:
+        tick.done(out=tick[self.in_] + 1.0)
+
+
+def _chain(kind: Addable, length: int, run: Run | None = None, port: str = "in") -> Network:
+    """Return a network of actors in a row, with the ports `in` and `out`."""
+    net = Network(Graph(), "bench")
+    for number in range(length):
+        net.add(f"a{number}", kind, run=run)
+        if number:
+            net.connect(f"a{number - 1}.out", f"a{number}.{port}")
+    net.expose("in", f"a0.{port}")
+    net.expose("out", f"a{length - 1}.out")
+    return net
+
+
+def _seconds(net: Network, items: int) -> float:
+    """Publish values one by one, and return the processor time until the last result."""
+    net.start()
+    graph, first, last = net.graph, net.route("in"), net.route("out")
+    before, begin = graph.flow.published(last), process_time()
+    for number in range(items):
+        graph.publish(first, float(number))
+    net.drain()
+    seconds = process_time() - begin
+    assert graph.flow.published(last) - before == items
+    return seconds
+
+
+def _rate(
+    kind: Addable, length: int, run: Run | None = None, observer: Callable[[Any], Any] | None = None
+) -> Callable[[int], float]:
+    def rate(items: int) -> float:
+        with _chain(kind, length, run) as net:
+            if observer is not None:
+                net.graph.observe(net.route("out"), observer)
+            return items / _seconds(net, items)
+
+    return rate
+
+
+def _native_hop(quick: bool, *, observed: bool) -> float:
+    """Return the ns that one more template and its connection add to a chain."""
+    items = 5_000 if quick else 100_000
+
+    def seconds(length: int) -> float:
+        with _chain(template("multiply", b=2.0), length, port="a") as net:
+            if observed:
+                net.graph.observe(net.route("out"), id)
+            return _seconds(net, items)
+
+    return (seconds(1 + _HOPS) - seconds(1)) / _HOPS / items * 1e9
+
+
+def _start(quick: bool) -> float:
+    """Return the seconds to start 10,000 actors. With `quick`: 1,000, times ten."""
+    count = _MANY // 10 if quick else _MANY
+    with _chain(_Increment, count) as net:
+        begin = process_time()
+        net.start()
+        return (process_time() - begin) * _MANY / count
+
+
+def _each(count: int) -> float:
+    """Return the KB of an actor with its connection, without its routes."""
+    first = resident()
+    with _chain(_Increment, count) as net:
+        net.start()
+        second, graph = resident(), Graph()
+        for r in net.graph.routes():
+            graph.flow.declare(r.derivative_route(r.addr.stream, schema=r.schema))
+        return (second - first - (resident() - second)) * 1000 / count
+
+
+def _growth(ticks: int) -> float:
+    """Return the MB that an inline actor and one in a thread grow by, after a tenth of their ticks."""
+    with _chain(_Increment, 2) as net:
+        net.replace("a1", _Increment, run="thread")
+        _seconds(net, ticks // 20)
+        before = resident()
+        _seconds(net, ticks // 2)
+        return resident() - before
+
+
+ACTOR_CASES = (
+    Case("three function actors", "events/s", 100_000, _rate(_increment, 3)),
+    Case("three function actors, observed", "events/s", 50_000, _rate(_increment, 3, observer=id)),
+    Case("three actors with ticks", "events/s", 50_000, _rate(_Increment, 3)),
+    Case("two actors in threads", "events/s", 30_000, _rate(_Increment, 2, "thread")),
+)
+
+ACTOR_FIGURES = (
+    Figure("hop of a template, observed", "ns", 500.0, partial(_native_hop, observed=True)),
+    Figure("hop of a template, not observed", "ns", 20.0, partial(_native_hop, observed=False)),
+    Figure("start of 10,000 actors", "s", 2.0, _start),
+    Figure(
+        "memory of an actor", "KB", 10.0, lambda quick: apart(__name__, "each", 1_000 if quick else _MANY)
+    ),
+    Figure(
+        "growth over 10 million ticks",
+        "MB",
+        1.0,
+        lambda quick: apart(__name__, "growth", 10**5 if quick else 10**7),
+    ),
+)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(f"{ {'each': _each, 'growth': _growth}[sys.argv[1]](int(sys.argv[2])):.3f}\n")
