@@ -16,6 +16,8 @@ from meshfold.core.actors import Actor, In, Network, NetworkEvent, Out, Tick, ac
 
 #: How long a test waits for something that must happen, in seconds.
 PATIENCE = 60.0
+#: How often `until` checks its condition, in seconds.
+POLL_S = 0.001
 
 
 @actor
@@ -93,7 +95,7 @@ def until(holds: Callable[[], object]) -> None:
     end = time.monotonic() + PATIENCE
     while not holds():
         assert time.monotonic() < end
-        time.sleep(0.001)
+        time.sleep(POLL_S)
 
 
 def unexplained(graph: Graph) -> int:
