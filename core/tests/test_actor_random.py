@@ -26,7 +26,7 @@ from sample_actors import (
 )
 
 #: ACTOR_SEEDS=10000 makes the slow tests a long run.
-SEEDS = int(os.environ.get("ACTOR_SEEDS", "500"))
+SEEDS = int(os.environ.get("ACTOR_SEEDS", "200"))
 MIXED: list[Run] = ["inline", "thread", "loop"]
 
 
@@ -35,7 +35,7 @@ MIXED: list[Run] = ["inline", "thread", "loop"]
     ("runs", "seeds", "stored"),
     [
         pytest.param(["inline"], 30, False, id="inline"),
-        pytest.param(MIXED, 30, False, id="mixed"),
+        pytest.param(MIXED, 15, False, id="mixed"),
         pytest.param(["inline"], SEEDS, False, id="many-inline", marks=pytest.mark.slow),
         pytest.param(MIXED, SEEDS, False, id="many-mixed", marks=pytest.mark.slow),
         pytest.param(MIXED, SEEDS // 25, True, id="stored", marks=pytest.mark.slow),

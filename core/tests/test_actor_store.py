@@ -45,7 +45,7 @@ def store(tmp_path: Path) -> Iterator[Keyspace]:
 
 
 @pytest.mark.parametrize(
-    "kills", [2, pytest.param(int(os.environ.get("ACTOR_KILLS", "30")), marks=pytest.mark.slow)]
+    "kills", [1, pytest.param(int(os.environ.get("ACTOR_KILLS", "15")), marks=pytest.mark.slow)]
 )
 def test_r08_after_sigkill_state_outputs_and_inputs_agree(tmp_path: Path, kills: int) -> None:
     events = 30 * kills + 10

@@ -312,8 +312,7 @@ def test_r04_inputs_have_the_type_of_their_port(graph: Graph) -> None:
         raw, many, names = In(bytes), In(Schema.numpy("float64", (None,))), In(dict[str, int])
 
         def run(self, tick: Tick[None]) -> None:
-            port = {"raw": self.raw, "many": self.many, "names": self.names}[tick.port]
-            seen.append(tick[port])  # type: ignore[index]
+            seen.append(tick[tick.port])
             tick.done()
 
     net = started(graph, Read)

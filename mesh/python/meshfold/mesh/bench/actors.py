@@ -114,10 +114,16 @@ def _growth(ticks: int) -> float:
 
 
 ACTOR_CASES = (
-    Case("three function actors", "events/s", 100_000, _rate(_increment, 3)),
-    Case("three function actors, observed", "events/s", 50_000, _rate(_increment, 3, observer=id)),
-    Case("three actors with ticks", "events/s", 50_000, _rate(_Increment, 3)),
-    Case("two actors in threads", "events/s", 30_000, _rate(_Increment, 2, "thread")),
+    Case("three function actors", "events/s", 100_000, _rate(_increment, 3), clock=process_time),
+    Case(
+        "three function actors, observed",
+        "events/s",
+        50_000,
+        _rate(_increment, 3, observer=id),
+        clock=process_time,
+    ),
+    Case("three actors with ticks", "events/s", 50_000, _rate(_Increment, 3), clock=process_time),
+    Case("two actors in threads", "events/s", 30_000, _rate(_Increment, 2, "thread"), clock=process_time),
 )
 
 ACTOR_FIGURES = (

@@ -18,15 +18,15 @@ REFERENCE_ITEMS = 150_000
 QUICK_DIVISOR = 20
 
 
-def reference(items: int = REFERENCE_ITEMS) -> float:
+def reference(items: int = REFERENCE_ITEMS, clock: Callable[[], float] = perf_counter) -> float:
     """Items per second of the plain-Python chain of three lambdas."""
     chain: list[Callable[[float], float]] = [lambda x: x + 1.0, lambda x: x * 2.0, lambda x: x - 1.0]
-    begin = perf_counter()
+    begin = clock()
     for i in range(items):
         x = float(i)
         for step in chain:
             x = step(x)
-    return items / (perf_counter() - begin)
+    return items / (clock() - begin)
 
 
 @dataclass(frozen=True)
@@ -39,6 +39,8 @@ class Case:
     run: Callable[[int], float]
     #: what it is compared with in the same run, by name
     peers: dict[str, Callable[[int], float]] = field(default_factory=dict[str, Callable[[int], float]])
+    #: the clock that `run` uses, so that the reference uses it, too
+    clock: Callable[[], float] = perf_counter
 
 
 @dataclass(frozen=True)
@@ -84,13 +86,13 @@ def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> l
         references: list[float] = []
         peers: dict[str, list[tuple[float, float]]] = {name: [] for name in case.peers}
         for _ in range(1 if quick else runs):
-            before = reference(REFERENCE_ITEMS // (5 if quick else 1))
+            before = reference(REFERENCE_ITEMS // (5 if quick else 1), case.clock)
             value = case.run(items)
             for name, run in case.peers.items():
                 # The case again after its peer: what drifts in between does not count for either.
                 rate = run(items)
                 peers[name].append((rate, (value + case.run(items)) / 2 / rate))
-            after = reference(REFERENCE_ITEMS // (5 if quick else 1))
+            after = reference(REFERENCE_ITEMS // (5 if quick else 1), case.clock)
             values.append(value)
             references.append((before + after) / 2)
             ratios.append(value / references[-1])
