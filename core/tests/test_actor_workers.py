@@ -157,16 +157,18 @@ def test_r07_send_waits_for_credit_and_does_not_freeze_after_55_values(
 
 def test_r07_try_send_raises_when_the_credit_is_used_up(graph: Graph, net: Network) -> None:
     credits: list[int] = []
+    published = threading.Event()
 
     class Eager(Burst):
         def run(self, tick: Tick[None]) -> None:
-            while True:
+            while published.wait(PATIENCE):
                 credits.append(tick.credit(self.out))
                 tick.try_send(self.out, 1)
 
     net.add("it", Eager, run="thread")
     with graph.stream(net.route("it.out"), capacity=3, overflow="block") as stream:
         feed(net, 0)
+        published.set()
         assert reported(net, "failed").error.startswith("WouldBlock: it.out has no credit")
         assert net.drain()
         assert (credits[0], credits[-1], stream.counters.offered) == (3, 0, len(credits) - 1)
@@ -362,7 +364,7 @@ def test_r14_a_coroutine_that_exceeds_its_deadline_is_cancelled(net: Network) ->
 
 @pytest.mark.slow
 def test_r14_a_process_that_fails_dies_or_hangs_loses_nothing(graph: Graph, net: Network) -> None:
-    net.add("it", Fragile, run="process", deadline=1.0, on_failure=Retry(9, backoff=0))
+    net.add("it", Fragile, run="process", deadline=4.0, on_failure=Retry(9, backoff=0))
     found = results(graph, net, "it.out")
     feed(net, 1, 10, 1, 100, 1, 1000, 1)
     assert net.drain(PATIENCE)

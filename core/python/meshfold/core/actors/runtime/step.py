@@ -42,9 +42,8 @@ class Step(StepBase, ABC):
     queued = False
     tick_class: ClassVar[type[Tick[Any]]] = Tick
 
-    def __new__(
-        cls, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]], *_: Any
-    ) -> Self:
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        graph, _, actor, ports = args[:4]
         routes = actor.wiring.routes
         inputs = [(port, own, routes[own], False) for own, port in ports.items() if isinstance(port, In)]
         outputs = [
