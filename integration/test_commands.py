@@ -195,6 +195,12 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "recover",
         "route purge",
         "trace",
+        "voter add",
+        "voter grace",
+        "voter ls",
+        "voter rebuild",
+        "voter remove",
+        "voter replace",
     }
 )
 

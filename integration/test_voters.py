@@ -154,12 +154,13 @@ def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Pa
             "hub-4",
         }
         assert second.ask("voter", "grace", "12h") == {"grace_s": 43_200}
+        assert set(responding(second.ask("voter", "remove", "hub-4", *key))) == set(NAMES[1:])
         kill("hub-3", "hub-4")
         assert "that is no majority" in second.meshfold("voter", "ls").stdout
         wait_for(lambda: "grace period ends" in second.meshfold("status").stdout, second.logs)
         kill("hub-2")
         assert "may be lost" in second.meshfold("voter", "rebuild", "--dir", "node", *key).stdout
-        assert second.ask("voter", "rebuild", "--dir", "node", "--yes", *key)["retired"] == ["hub-3", "hub-4"]
+        assert second.ask("voter", "rebuild", "--dir", "node", "--yes", *key)["retired"] == ["hub-3"]
         start("hub-2")
         assert responding(second.ask("voter", "ls")) == {"hub-2": True}
     finally:

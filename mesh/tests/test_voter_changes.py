@@ -36,6 +36,7 @@ async def flows(machines: Machines, reader: str) -> None:
     await until(lambda: bridge.counters["delivered"] > before)
 
 
+@pytest.mark.slow
 async def test_one_voter_grows_to_three_and_shrinks_to_another_one(tmp_path: Path) -> None:
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2", "hub-3", "edge")
@@ -139,6 +140,7 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
         await until(lambda: "voters/next" not in machines.control("hub").log.state.values)
 
 
+@pytest.mark.slow
 async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -184,7 +186,8 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
         await until(lambda: not may_debug(given.tag))
 
 
-@pytest.mark.parametrize("voters", [NAMES, pytest.param(NAMES[:1], marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("voters", [NAMES, NAMES[:1]])
 async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
     tmp_path: Path, voters: tuple[str, ...]
 ) -> None:
@@ -219,6 +222,7 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         assert not edge.session.runtime.opener.starts.fenced
 
 
+@pytest.mark.slow
 async def test_voters_that_crashed_while_they_stored_new_keys_lead_again(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines:
         for name in NAMES:

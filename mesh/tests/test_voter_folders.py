@@ -29,6 +29,7 @@ async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -
             assert (await machines.nodes["guest"].session.credentials._ask_keys())["login"]
 
 
+@pytest.mark.slow
 async def test_a_token_outlives_the_voter_that_made_it_and_is_used_once_over_all_voters(
     tmp_path: Path,
 ) -> None:
@@ -54,6 +55,7 @@ async def test_a_token_outlives_the_voter_that_made_it_and_is_used_once_over_all
         )
 
 
+@pytest.mark.slow
 async def test_revoked_logins_reach_a_restarted_server_from_another_voter(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines:
         accounts = machines.authority("hub").accounts

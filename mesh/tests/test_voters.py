@@ -273,6 +273,7 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
         mesh.node("hub").__enter__()
 
 
+@pytest.mark.slow
 async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:

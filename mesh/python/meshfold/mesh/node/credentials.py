@@ -90,6 +90,7 @@ class Credentials:
         self._job: asyncio.Task[None] | None = None
         #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
         self._again_s = 0.0
+        self._logging_in = asyncio.Lock()
         #: voters and grace period at the last refresh; login and saved keys depend on them
         self._terms: tuple[bytes, int] | None = None
         runtime.login_current.set()
@@ -303,7 +304,7 @@ class Credentials:
         try:
             changed = await self._install(await self._ask_keys())
             if changed or renew_login:
-                await runtime.transport.renew()
+                await self._log_in()
             if runtime.grants:
                 await self._begin_taking_part()
             runtime.problems.clear("keys")
@@ -317,6 +318,7 @@ class Credentials:
                 policy = runtime.book.policy
                 revoked = policy.revoked | frozenset(runtime.grants)
                 runtime.book.set_policy(replace(policy, revoked=revoked))
+                runtime.store.disable(runtime.grants)
                 runtime.grants.clear()
                 runtime.keyring.forget_past()
             # For a node without a grant this error is the normal answer.
@@ -326,7 +328,11 @@ class Credentials:
             if renew_login and not runtime.transport.narrow:
                 # The last grant may be revoked: the broker must not allow more than what is left.
                 with contextlib.suppress(MeshfoldError):
-                    await runtime.transport.renew()
+                    await self._log_in()
+
+    async def _log_in(self) -> None:
+        async with self._logging_in:
+            await self._runtime.transport.renew()
 
     def _misses_copies(self) -> bool:
         """Whether a grant is from the issuer of a removed voter, and its copy has not arrived yet."""
@@ -369,6 +375,7 @@ class Credentials:
         return {"done": await self._policy_sync.has_shredded(str(args.get("name", "")))}
 
     async def close(self) -> None:
-        """Stop refreshing."""
+        """Stop refreshing. A login is finished first: cancelling a connect could leave its connection open."""
         if self._job is not None:
-            await end_jobs((self._job,))
+            async with self._logging_in:
+                await end_jobs((self._job,))

@@ -154,7 +154,11 @@ class VoterAdmin:
 
     def _propose(self, voters: list[Voter]) -> VoterList:
         known = self._known
-        same = (one for one in known.proposals if one.keys == {voter.identity.node_pub for voter in voters})
+        same = (
+            one
+            for one in known.proposals
+            if one.keys == frozenset(voter.identity.node_pub for voter in voters)
+        )
         now_ms = self._runtime.clock.now_ms()
         return next(same, None) or VoterList.propose(
             self._root, known.number + 1, known.voters, voters, now_ms
