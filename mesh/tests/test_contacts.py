@@ -146,14 +146,13 @@ async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_t
             await asyncio.sleep(POLL_S)
 
 
-async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(
-    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(PRESSURE).ready(WAIT_S)
         bridge = edge.session.bridges.outgoing[PRESSURE.address]
         checkpoint = bridge.checkpoint
         # As another thread does.
-        monkeypatch.setattr(bridge, "checkpoint", lambda: (edge.share(LEVEL), checkpoint())[1])
+        vars(bridge)["checkpoint"] = lambda: (edge.share(LEVEL), checkpoint())[1]
         await edge.session.heartbeats.beat()
+        del vars(bridge)["checkpoint"]
         await hub.read(LEVEL).ready(WAIT_S)

@@ -297,6 +297,8 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
                 sync._tick()
             (newest,) = [*keys.wrap_privates]
             assert newest.public_key().public_bytes_raw() == keys.wrap_pub
+            # The same time has passed for the channels of the operator.
+            operator.session.runtime.channels.expire(late_ms)
         assert (await operator.query("status", node="edge"))["name"] == "edge"
         with pytest.raises(WiringError, match="no epoch"):
             await operator.query("key_shred", node="hub", route=VAULT.address, epoch=99)
@@ -333,6 +335,8 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
         directory.take_wrap(voter.tag, record.raw)
         lost = X25519PrivateKey.generate().public_key().public_bytes_raw()
         directory._identities[voter.tag] = replace(voter, wrap_pub=lost)
+        # Only a box uses the wrapping key.
+        monkeypatch.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
         with pytest.raises(FrameRejected) as caught:
             await edge.session.requester.ask(voter, "status", {}, WAIT_S)
         assert caught.value.reason == "unwrap"

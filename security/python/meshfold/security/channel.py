@@ -85,7 +85,7 @@ class Channel(Guarded):
         #: when the last request was accepted; 0 if none was
         self.used_ms = 0
         #: for sending, and for receiving
-        self._keys = keys
+        self._keys: tuple[SectionKey, ...] = keys
         self._tag = tag_of(ours.node_pub)
         self._sent = 0
         #: the highest counter that was accepted, and a bit for each one below it

@@ -20,8 +20,9 @@ __all__ = ("RESET", "ChannelTable", "open_reset")
 
 RESET: Final = b"MU\x01"
 RESET_DOMAIN: Final = b"MC1 reset"
-#: A channel is replaced after this time. Its requests are accepted a little longer.
-ROTATE_MS: Final = 300_000
+#: A channel is replaced after this time. Its requests are accepted a little longer. After a shredding, no key of a channel
+#: that carried shredded values stays in memory for longer than the replaced wrapping key.
+ROTATE_MS: Final = 60_000
 ACCEPT_MS: Final = ROTATE_MS + CLOCK_MS_MAX
 #: Channels in each direction, and from one node. Commands run as the same node, many at once.
 CHANNELS_MAX: Final = 32_768
@@ -79,10 +80,10 @@ class ChannelTable:
         if not self._from[channel.peer]:
             del self._from[channel.peer]
 
-    def expire(self, now_ms: int, age_ms: int = ACCEPT_MS) -> None:
-        """Drop the channels above an age, so that their keys leave the memory."""
+    def expire(self, now_ms: int) -> None:
+        """Drop the channels that have ended, so that their keys leave the memory."""
         for table, drop in ((self._incoming, self._drop_incoming), (self._outgoing, self.drop_outgoing)):
-            while table and now_ms - (oldest := next(iter(table.values()))).begun_ms >= age_ms:
+            while table and now_ms - (oldest := next(iter(table.values()))).begun_ms >= ACCEPT_MS:
                 drop(oldest)
 
     def reset(self, keys: NodeKeys, request: bytes, now_ms: int) -> bytes:

@@ -143,8 +143,6 @@ class PolicySync:
         if self._old_wrap_ends_ms is not None and now_ms >= self._old_wrap_ends_ms:
             self._old_wrap_ends_ms = None
             runtime.keys.drop_old_wrap()
-            # Channels from before may have carried values of the shredded epoch.
-            runtime.channels.expire(now_ms, int(WRAP_OVERLAP_S * 1000))
 
     def _on_packet(self, message: Message) -> None:
         try:
