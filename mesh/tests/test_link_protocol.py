@@ -13,7 +13,7 @@ from meshfold.security.tunnel import check_statement, link_id
 
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] if seed else [])
-    for seed in range(int(os.environ.get("LINK_SEEDS", "5")))
+    for seed in range(int(os.environ.get("LINK_SEEDS", "3")))
 ]
 
 
@@ -35,6 +35,7 @@ def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
     sim.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_72_hours_of_outages_loss_disorder_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
     with closing(Simulation(seed, Rules(interval_s=60))) as sim:

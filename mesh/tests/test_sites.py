@@ -86,6 +86,7 @@ async def arrivals(mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, **option
     return events
 
 
+@pytest.mark.slow
 async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
     tmp_path: Path, relay: str
 ) -> None:

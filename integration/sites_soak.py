@@ -1,0 +1,233 @@
+"""Sites in network namespaces replicate to each other over a bad network. Prints one JSON line for each site.
+
+unshare -rn python integration/sites_soak.py --sites 3 --seconds 600 --rate 1000
+
+Each site is a process with its own namespace and server. The relay is in this namespace. Packets pass through this process, which
+delays them and loses 1 %. One site is cut off and returns with another address. The relay is killed, and a client of it repeats and
+changes messages.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import fcntl
+import json
+import os
+import random
+import struct
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from meshfold.core import Event, Schema, route
+from meshfold.core.ports import Message
+from meshfold.mesh import Node, sites
+from meshfold.mesh.broker.server import find_server, guarded
+from meshfold.mesh.files import write_private
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.transport import NatsTransport
+from meshfold.mesh.transport.connect import connect_within
+
+COUNTS = route("edge", "line", "counts", schema=Schema.int())
+RELAY_HOST = "10.78.100.1"
+RELAY = f"nats://{RELAY_HOST}:4222"
+DELAY_S, LOSS, WAIT_S = 0.04, 0.01, 240
+#: Seconds between two checks of a condition, and between two bursts of events.
+POLL_S, BURST_S = 0.5, 0.01
+TUNSETIFF, IFF_TUN_NO_PI = 0x400454CA, 0x1001
+
+
+async def until(condition: Callable[[], object]) -> None:
+    """Wait for a condition."""
+    async with asyncio.timeout(WAIT_S):
+        while not condition():  # noqa: ASYNC110 - it depends on other processes
+            await asyncio.sleep(POLL_S)
+
+
+async def meet(args: argparse.Namespace, step: str) -> None:
+    """Wait until all sites and the network have come to a step."""
+    (args.folder / f"{step}-{args.site}").touch()
+    await until(lambda: len(list(args.folder.glob(f"{step}-*"))) > args.sites)
+
+
+async def create_links(args: argparse.Namespace, mesh: LocalMesh, others: list[str]) -> None:
+    """Invite the sites with a later name, and join the others."""
+    assert mesh.context is not None
+    rules = sites.Rules(routes=(COUNTS.address,))
+    for other in others:
+        token = args.folder / "-".join(sorted((mesh.name, other)))
+        if mesh.name < other:
+            write_private(token, sites.invite(mesh.context, other, RELAY, rules).encode())
+        else:
+            await until(token.exists)
+            sites.join(mesh.context, token.read_text(), rules)
+
+
+async def publish(args: argparse.Namespace, node: Node) -> None:
+    """Publish consecutive numbers at the rate."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    for number in range(args.rate * args.seconds):
+        if number > (clock() - began) * args.rate:
+            await asyncio.sleep(BURST_S)
+        node.graph.publish(COUNTS, number)
+
+
+async def run_site(args: argparse.Namespace) -> None:
+    """Run one site, and check what it got."""
+    others = [f"s{number}" for number in range(args.sites) if number != args.site]
+    for step in ("started", "wired"):
+        await meet(args, step)
+    async with contextlib.AsyncExitStack() as stack:
+        mesh = stack.enter_context(LocalMesh(args.folder / f"s{args.site}", name=f"s{args.site}"))
+        await create_links(args, mesh, others)
+        names = ("hub", "edge", "reader", *(f"link-{other}" for other in others))
+        _, edge, reader, *ends = [await stack.enter_async_context(mesh.node(name)) for name in names]
+        tasks, got = await stack.enter_async_context(asyncio.TaskGroup()), dict[object, list[int]]()
+
+        def note(event: Event[int]) -> None:
+            got.setdefault(event.producer, []).append(event.value)
+
+        reader.graph.observe(COUNTS, note)
+        for end, other in zip(ends, others, strict=True):
+            stack.callback(tasks.create_task(sites.run_link(end, other)).cancel)
+            reader.read(COUNTS, site=other)
+        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await meet(args, "ready")
+        await publish(args, edge)
+        total, folders = args.rate * args.seconds, sites.LinkFolder.all(mesh.state_dir)
+        await until(lambda: sum(map(len, got.values())) >= total * len(others))
+        await meet(args, "arrived")
+        await until(lambda: all(sites.verify(folder)["equal"] for folder in folders))
+        links, flow = (
+            [sites.status(one) for one in folders],
+            await reader.query("flow", node="reader", timeout=WAIT_S),
+        )
+        await meet(args, "verified")
+    sent, frames, repairs = (sum(one[f"{key}_bytes"] for one in links) for key in ("sent", "frame", "repair"))
+    result = {
+        "site": mesh.name,
+        "complete_and_in_order": list(got.values()) == [list(range(total))] * len(others),
+        "unexplained": sum(abs(row["unexplained"]) for row in flow["routes"]),
+        "frame_bytes": frames,
+        "ratio": round((sent - repairs) / frames, 3),
+        "repair_bytes": repairs,
+        "refused_messages": sum(sum(one["rejected"].values()) for one in links),
+    }
+    sys.stdout.write(json.dumps(result) + "\n")
+    assert result["complete_and_in_order"] and not result["unexplained"]
+
+
+def ip(*commands: str, pid: int | None = None) -> None:
+    """Run commands of `ip`, here or in the namespace of a process."""
+    enter = [] if pid is None else ["nsenter", "-n", "-t", str(pid)]
+    subprocess.run([*enter, "ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True)
+
+
+class Cable:
+    """Two TUN devices, between which packets are delayed and lost."""
+
+    def __init__(self, number: int, pid: int) -> None:
+        self.loss, self._number, self._pid, self._rng = LOSS, number, pid, random.Random(number)
+        ends = [os.open("/dev/net/tun", os.O_RDWR) for _ in range(2)]
+        for end, other, name in zip(ends, ends[::-1], (f"site{number}", "wan"), strict=True):
+            fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN_NO_PI))
+            asyncio.get_running_loop().add_reader(end, self._carry, end, other)
+        ip(
+            f"link set wan netns {pid}",
+            f"addr add 10.78.{number}.1/24 dev site{number}",
+            f"link set site{number} up",
+        )
+        ip("link set lo up", "link set wan up", pid=pid)
+        self.set_address(2)
+
+    def set_address(self, host: int) -> None:
+        """Give the site another address. Its connections are not told."""
+        ip("addr flush dev wan", pid=self._pid)
+        ip(f"addr add 10.78.{self._number}.{host}/24 dev wan", "route replace default dev wan", pid=self._pid)
+
+    def _carry(self, source: int, sink: int) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            packet = os.read(source, 65_536)
+        except OSError:
+            loop.remove_reader(source)
+            return
+        if self._rng.random() >= self.loss:
+            loop.call_later(DELAY_S, self._deliver, sink, packet)
+
+    def _deliver(self, sink: int, packet: bytes) -> None:
+        with contextlib.suppress(OSError):
+            os.write(sink, packet)
+
+
+def meddle(client: NatsTransport, rng: random.Random, message: Message) -> None:
+    """Repeat some messages, half of them changed."""
+    if rng.random() < 0.1:
+        data = bytearray(message.data)
+        data[rng.randrange(len(data))] ^= rng.randrange(2)
+        client.send(message.subject, bytes(data))
+
+
+async def run_network(args: argparse.Namespace, stack: contextlib.ExitStack) -> list[subprocess.Popen[bytes]]:
+    """Start the relay and the sites, cause the faults, and return the sites when they have finished."""
+
+    def start(*command: str) -> subprocess.Popen[bytes]:
+        process = stack.enter_context(subprocess.Popen(guarded(*command)))
+        stack.callback(process.kill)
+        return process
+
+    ip("link set lo up", f"addr add {RELAY_HOST}/32 dev lo")
+    start_relay = partial(start, find_server(), "-a", RELAY_HOST, "-l", str(args.folder / "relay.log"))
+    command = ("/usr/bin/env", "unshare", "-n", sys.executable, *sys.argv, "--folder", str(args.folder))
+    relay, workers = start_relay(), [start(*command, "--site", str(number)) for number in range(args.sites)]
+    await meet(args, "started")
+    cables = [Cable(number, worker.pid) for number, worker in enumerate(workers)]
+    client = NatsTransport(RELAY, name="attacker", inbox_prefix="attacker")
+    await connect_within(client, "attacker", WAIT_S)
+    await client.subscribe("mflink.>", partial(meddle, client, random.Random(0)))
+    for step in ("wired", "ready"):
+        await meet(args, step)
+    await asyncio.sleep(args.seconds * 0.25)
+    relay.kill()
+    await asyncio.sleep(args.seconds * 0.05)
+    relay.wait()
+    start_relay()
+    await asyncio.sleep(args.seconds * 0.3)
+    cables[0].loss = 1.0
+    await asyncio.sleep(args.seconds * 0.1)
+    cables[0].set_address(3)
+    cables[0].loss = LOSS
+    await asyncio.sleep(args.seconds * 0.3)
+    for step in ("arrived", "verified"):
+        await meet(args, step)
+    await client.close()
+    await until(lambda: all(worker.poll() is not None for worker in workers))
+    return workers
+
+
+def main() -> int:
+    """Run the network, or one site of it."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    for name, default in (("sites", 2), ("seconds", 20), ("rate", 1000), ("site", None)):
+        parser.add_argument(f"--{name}", type=int, default=default)
+    parser.add_argument("--folder", type=Path)
+    args = parser.parse_args()
+    if args.site is not None:
+        asyncio.run(run_site(args))
+        return 0
+    if subprocess.check_output(["ip", "-o", "addr"]):
+        parser.error("run it in a new network namespace: unshare -rn")
+    with contextlib.ExitStack() as stack:
+        args.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        os.environ["MESHFOLD_CONTEXTS"] = str(args.folder / "contexts")
+        return any(worker.returncode for worker in asyncio.run(run_network(args, stack)))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
