@@ -173,6 +173,11 @@ TESTED_BY_THEIR_OWNERS = frozenset(
     {
         "audit log",
         "grant attenuate",
+        "link invite",
+        "link join",
+        "link ls",
+        "link run",
+        "link verify",
         "grant show",
         "key ls",
         "key rotate",

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import sqlite3
+import sys
 from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +25,7 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
+from meshfold.mesh.broker.server import guarded
 from meshfold.mesh.durable import Retention, Sections
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import LinkFolder, Rules
@@ -267,6 +270,43 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
         db.execute("UPDATE parcels SET parcel = ?", (encode(forged[-1]),))
     (row,) = sites.verify(folder)["routes"]
     assert (row["result"], row["events"][0]["why"]) == ("differs", "damaged")
+
+
+async def command(mesh: LocalMesh, *words: str) -> asyncio.subprocess.Process:
+    line = guarded(sys.executable, "-m", "meshfold.mesh", "link", *words, "--json", "--context", mesh.name)
+    return await asyncio.create_subprocess_exec(*line, stdout=asyncio.subprocess.PIPE)
+
+
+async def document(process: asyncio.subprocess.Process, code: int = 0) -> Any:
+    out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
+    assert process.returncode == code
+    return json.loads(out)
+
+
+@pytest.mark.slow
+async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, relay: str) -> None:
+    async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
+        token, shared = str(tmp_path / "token"), edge.share(COUNTS, contract="at_least_once")
+        invited = await command(
+            oslo, "invite", "bergen", "--relay", relay, "--route", "edge/>", "--out", token
+        )
+        assert (await document(invited))["token_file"] == token
+        assert await document(await command(bergen, "join", "--token-file", token)) == {"site": "oslo"}
+        assert not (await document(await command(oslo, "verify"), 1))["links"][0]["equal"]
+        async with end(oslo, bergen):
+            running = await command(bergen, "run", "oslo")
+            try:
+                await store(edge, shared, [1])
+                await shared.reached("replicated", WAIT_S)
+                running.kill()
+                await running.communicate()
+                await store(edge, shared, [2])
+                running = await command(bergen, "run", "oslo")
+                assert values(await arrivals(bergen, 2)) == [1, 2]
+            finally:
+                running.terminate()
+            for process in (running, await command(bergen, "ls")):
+                assert (await document(process))["links"][0]["routes"][0]["delivered"] == 2
 
 
 def test_a_token_admits_one_other_site_in_time(mesh: LocalMesh) -> None:

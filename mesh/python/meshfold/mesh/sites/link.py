@@ -8,7 +8,7 @@ import logging
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Final, Literal, Protocol
 
 import msgspec
@@ -56,7 +56,7 @@ class _Parts(Protocol):
     def policy_sync(self) -> PolicySync: ...
     @property
     def voter_client(self) -> VoterClient: ...
-    @property
+    @cached_property
     def durable(self) -> DurableRoutes: ...
 
 
