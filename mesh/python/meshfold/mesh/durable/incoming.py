@@ -105,7 +105,7 @@ class DurableRead(Bridge):
 
     def _account(self, batch: StoredBatch) -> _Account:
         ids = batch.producer, batch.incarnation
-        account = self._accounts[ids] = self._accounts.pop(ids, None) or _Account()
+        account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else _Account()
         if len(self._accounts) > INCARNATIONS_MAX:
             oldest = next(iter(self._accounts))
             del self._accounts[oldest]
