@@ -43,7 +43,8 @@ def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
     # A queue that drops, coalesces or spills to disk never blocks, so it breaks a cycle.
     gates = {info.edge for info in credit_of_edges(graph) if info.gate}
     for number, connection in connections(graph).items():
-        if number in gates if connection.queued else connection.policy.backpressure != "isolate":
+        isolates = connection.policy is not None and connection.policy.backpressure == "isolate"
+        if number in gates or not (connection.queued or isolates):
             leads(connection.source.text, connection.sink.text)
     for number, mailbox in installed_mailboxes(graph).values():
         if number in gates:
