@@ -1,0 +1,274 @@
+"""Networks whose actors run on two nodes of a real mesh."""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any
+
+import pytest
+from meshfold.core import Graph
+from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
+from meshfold.core.errors import GrantDenied, SchemaMismatch, WiringError
+from meshfold.core.model.policy import FlowPolicy
+from meshfold.mesh import Node, NodePlacement
+from meshfold.mesh.local import LocalMesh
+from random_networks import EVENTS, build, certain, reference, shapes_of
+from sample_actors import unexplained
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 60.0
+#: The pause of loops that wait for a condition.
+POLL_S = 0.01
+#: PLACED_SEEDS=10000 makes the slow test a long run. Each 20 seeds have a mesh of their own.
+SEEDS = int(os.environ.get("PLACED_SEEDS", "20"))
+CONTRACTS = pytest.mark.parametrize("contract", ["effectively_once", "at_most_once"])
+Nodes = tuple[Node, Node]
+
+
+@contextmanager
+def two_nodes(folders: pytest.TempPathFactory) -> Generator[Nodes]:
+    """Both may own the routes of the network `edge`."""
+    folder = folders.mktemp("placed")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MESHFOLD_CONTEXTS", str(folder / "contexts"))
+        with LocalMesh(folder / "state") as mesh, mesh.node("hub"):
+            with mesh.node("desk"):
+                pass
+            line = "-m meshfold.mesh grant issue desk edge/> --action OWN"
+            subprocess.run([sys.executable, *line.split()], check=True, stdout=subprocess.DEVNULL)
+            with mesh.node("edge") as edge, mesh.node("desk") as desk:
+                yield edge, desk
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    with two_nodes(tmp_path_factory) as both:
+        yield both
+
+
+class Placed:
+    """The same subgraph in a network on each node."""
+
+    def __init__(self, nodes: Nodes, name: str, inner: Network, contract: Any = "effectively_once") -> None:
+        self.name, self.nodes = name, nodes
+        self.placements = [NodePlacement(node, contract=contract, keep_bytes=32 << 20) for node in nodes]
+        self.nets = [
+            Network(node.graph, "edge", placement=one)
+            for node, one in zip(nodes, self.placements, strict=True)
+        ]
+        self._homes = {info.name: int(info.on == "desk") for info in inner.actors()}
+        for net in self.nets:
+            net.add(name, inner)
+
+    def net_of(self, port: str) -> Network:
+        return self.nets[self._homes[port.partition(".")[0]]]
+
+    def start(self) -> None:
+        for net in self.nets:
+            net.start()
+        for placement in self.placements:
+            for bridge in placement.bridges:
+                bridge.ready(WAIT_S).result()
+
+    def publish(self, port: str, *values: Any) -> None:
+        for value in values:
+            self.net_of(port).publish(f"{self.name}.{port}", value)
+
+    def results(self, port: str) -> list[Any]:
+        net, found = self.net_of(port), list[Any]()
+        net.graph.observe(net.route(f"{self.name}.{port}"), lambda event: found.append(event.value))
+        return found
+
+    def close(self) -> None:
+        for net in self.nets:
+            net.close()
+
+
+def eventually(condition: Callable[[], object], what: object = "") -> None:
+    end = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < end, what
+        time.sleep(POLL_S)
+
+
+class Count(Actor):
+    in_, out = In(int, capacity=4), Out(tuple[int, int])
+    runs = "thread"
+
+    @dataclass
+    class State:
+        seen: int = 0
+
+    def run(self, tick: Tick[Count.State]) -> None:
+        tick.emit(self.out, (tick[self.in_], tick.state.seen))
+        tick.state.seen += 1
+        tick.done()
+
+
+def chain(first: Any = None, second: Any = Count, **options: Any) -> Network:
+    net = Network(Graph(), "inner")
+    net.add("a", first or template("pass"), on="edge")
+    net.add("b", second, on="desk")
+    net.connect("a.out", "b.in", **options)
+    return net
+
+
+@pytest.mark.parametrize("flow", [None, FlowPolicy(overflow="drop_oldest")], ids=["lossless", "lossy"])
+def test_r44_r45_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPolicy | None) -> None:
+    name = "lossy" if flow else "lossless"
+    with closing(Placed(nodes, name, chain(flow=flow))) as placed:
+        found = placed.results("b.out")
+        placed.start()
+        assert [[info.name for info in node.graph.operators()] for node in nodes] == [
+            [f"edge/{name}.a"],
+            [f"edge/{name}.b"],
+        ]
+        placed.publish("a.in", 7)
+        eventually(lambda: found == [(7, 0)])
+        last = nodes[1].graph.latest(placed.nets[1].route(f"{name}.b.out"))
+        assert last is not None
+        cause = nodes[1].why(last.id).result()
+        while cause["causes"]:
+            (cause,) = cause["causes"]
+        assert (cause["node"], cause["route"]) == ("edge", placed.nets[0].route(f"{name}.a.in").text)
+        assert nodes[1].audit_flow().result()["unexplained"] == 0
+        with pytest.raises(WiringError, match="not here"):
+            placed.nets[1].publish(f"{name}.a.in", 1)
+    assert [one.bridges for one in placed.placements] == [[], []]
+
+
+def test_r45_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_nothing(nodes: Nodes) -> None:
+    with closing(Placed(nodes, "late", chain())) as placed:
+        found, (writer, reader) = placed.results("b.out"), placed.nets
+        writer.start()
+        for turn in range(4):
+            placed.publish("a.in", *range(turn * 200, turn * 200 + 200))
+            reader.start()
+            eventually(lambda: len(found) > turn * 200)  # noqa: B023 - it is called at once
+            reader.replace("late", chain())
+            reader.close(drain=turn % 2 == 0)
+        reader.start()
+        eventually(lambda: len(found) >= 800)
+        assert found == [(number, number) for number in range(800)]
+
+
+def test_r45_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
+    class Pair(Actor):
+        in_, other, out = In(int, capacity=1), In(int, capacity=1), Out(int)
+        wait = "zip"
+
+        def run(self, tick: Tick[Any]) -> None:
+            tick.done(out=tick[self.in_] + tick[self.other])
+
+    inner = chain(second=Pair)
+    inner.add("c", template("pass"), on="edge")
+    inner.add("d", template("pass"), on="edge")
+    inner.connect("c.out", "b.other")
+    inner.connect("b.out", "d.in")
+    with closing(Placed(nodes, "pair", inner)) as placed:
+        found = placed.results("d.out")
+        placed.publish("a.in", *range(50))
+        placed.start()
+        for number in range(4):
+            placed.publish("c.in", 100)
+            eventually(lambda: len(found) > number)  # noqa: B023 - it is called at once
+            placed.nets[1].close()
+            placed.nets[1].start()
+        assert found == [100, 101, 102, 103]
+
+
+def test_r45_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
+    placement = NodePlacement(nodes[0])
+    net = Network(nodes[0].graph, "foreign", placement=placement)
+    net.add("x", chain())
+    with pytest.raises(GrantDenied, match="OWN"):
+        net.start()
+    assert (nodes[0].graph.operators(), placement.bridges) == ([], [])
+
+
+def test_r45_a_node_with_another_schema_refuses_the_connection(nodes: Nodes) -> None:
+    @actor
+    def text(in_: str) -> str:
+        return in_
+
+    with (
+        closing(Placed(nodes, "old", chain())) as old,
+        closing(Placed(nodes, "old", chain(second=text))) as new,
+    ):
+        found = new.results("b.out")
+        old.nets[0].start()
+        new.nets[1].start()
+        old.publish("a.in", 1)
+        (bridge,) = new.placements[1].bridges
+        eventually(lambda: bridge.state == "failed")
+        with pytest.raises(SchemaMismatch):
+            bridge.ready().result()
+        assert found == []
+
+
+@CONTRACTS
+def test_r40_r41_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(
+    nodes: Nodes, contract: str
+) -> None:
+    data = random.Random(1).randbytes(1_000_000)
+
+    class Write(Actor):
+        endless, out = In(bool), Out(ByteStream)
+
+        def run(self, tick: Tick[Any]) -> None:
+            assert tick.credit(self.out) <= 64
+            with tick.open(self.out) as out:
+                for start in range(200):
+                    out.write(data[start : start + 1])
+                out.write(data[200:])
+                while tick[self.endless]:
+                    time.sleep(POLL_S)
+                    out.write(b"more")
+            tick.done()
+
+    @actor
+    def read(in_: ByteStream) -> bool:
+        return b"".join(takewhile(b"more".__ne__, in_)) == data
+
+    with closing(Placed(nodes, contract, chain(Write, read), contract)) as placed:
+        found = placed.results("b.out")
+        placed.start()
+        placed.publish("a.endless", False, True)
+        assert "StreamClosed" in next(
+            one.error for one in placed.nets[0].events(WAIT_S) if one.kind == "failed"
+        )
+        eventually(lambda: found == [True, True], found)
+
+
+def check_seed(nodes: Nodes, seed: int) -> None:
+    chance, inner = random.Random(seed), Network(Graph(), "inner")
+    shapes = shapes_of(chance)
+    build(inner, shapes, chance, ["inline", "thread", "loop"], ["edge", "desk"])
+    with closing(
+        Placed(nodes, f"seed{seed}", inner, "effectively_once" if seed % 4 else "at_most_once")
+    ) as placed:
+        found = [placed.results(f"a{at}.out") for at in range(len(shapes))]
+        placed.start()
+        placed.publish("a0.in0", *range(EVENTS))
+        eventually(lambda: certain(shapes, found) == reference(shapes), f"seed {seed}")
+        assert all(net.drain(WAIT_S) and unexplained(net.graph) == 0 for net in placed.nets), f"seed {seed}"
+        assert nodes[0].audit_flow().result()["unexplained"] == 0, f"seed {seed}"
+    assert certain(shapes, found) == reference(shapes), f"seed {seed}"
+
+
+@pytest.mark.parametrize("first", range(0, SEEDS, 20))
+def test_r45_random_networks_on_two_nodes_match_the_reference(
+    first: int, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    with two_nodes(tmp_path_factory) as nodes:
+        for seed in range(first, first + 20):
+            check_seed(nodes, seed)
