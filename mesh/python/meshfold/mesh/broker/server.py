@@ -82,12 +82,14 @@ def jetstream_config(folder: Path) -> str:
 
 
 def _config(folder: Path, accounts: BrokerAccounts, port: int) -> str:
+    # Without a system account, a server with JetStream does not start.
+    store = jetstream_config(folder) if accounts.system_jwt else ""
     return (
         f"listen: 127.0.0.1:{port}\n"
         f"ports_file_dir: {_quoted(folder)}\n"
         f"max_control_line: {CONTROL_LINE_BYTES}\n"
         f"max_payload: {PAYLOAD_BYTES}\n"
-        f"log_file: {_quoted(folder / 'log')}\n" + jetstream_config(folder) + accounts.config()
+        f"log_file: {_quoted(folder / 'log')}\n" + store + accounts.config()
     )
 
 
