@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def logs() -> Iterator[None]:
     """Print the pods and their logs, which pytest shows for a failed test."""
     yield
-    for command in ("get pods", "logs --all-containers --ignore-errors --prefix --tail=25 -l helm.sh/chart"):
+    for command in ("get pods", "logs --all-containers --ignore-errors --prefix --tail=12 -l meshfold/node"):
         subprocess.run(["kubectl", *command.split()], check=False)
 
 
@@ -109,7 +109,9 @@ def restart(what: str) -> None:
 def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:
     install()
     voters()
-    assert flowing()["missing"] == 0
+    # Producer and reader of this at-most-once route start in any order. The mesh must have counted what the reader missed.
+    missing, rows = flowing()["missing"], eventually(lambda: meshfold("audit", "flow"))["routes"]
+    assert missing <= sum(sum(row["dropped"].values()) for row in rows), rows
 
 
 def test_a_rolling_restart_of_the_voters_loses_nothing() -> None:
