@@ -56,7 +56,7 @@ class VoterPod:
     def node(self) -> str | None:
         """Return the name of the pod's node, or None if it has not joined."""
         context = self.context()
-        return context and (context.member or Identity.parse(context.voters[0]).name)
+        return None if context is None else context.member or Identity.parse(context.voters[0]).name
 
     def passphrase(self) -> bytes:
         """Return the passphrase of the root key. It is never written to the pod's files."""
