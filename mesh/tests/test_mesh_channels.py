@@ -6,14 +6,17 @@ import asyncio
 import threading
 
 import pytest
+from meshfold.core import Route
 from meshfold.core.errors import TransportTimeout
-from meshfold.core.ports import Message
+from meshfold.core.model.registry import Action
+from meshfold.core.ports import Message, MessageHandler, Subscribed
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.rpc.write_server import QUICK_MIN
+from meshfold.security import Capability
 from meshfold.security.channel import REQUEST
 from meshfold.security.channel_table import ChannelTable
 from test_write_requests import LAMP, writing
-from waiting import WAIT_S
+from waiting import WAIT_S, until
 
 
 async def test_a_request_runs_once_whatever_becomes_of_its_channel(
@@ -70,3 +73,36 @@ async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
         await asyncio.gather(*(panel.request(LAMP.request, one, timeout=WAIT_S) for one in (1.0, 2.0, 0.0)))
         assert passed_s[1:] == [*values, 1.0, 2.0, 0.0]
         assert in_loop == [False] * QUICK_MIN + [True, True, False, False]
+
+
+@pytest.mark.parametrize("earlier", [0, 1], ids=["box", "channel"])
+async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, earlier: int
+) -> None:
+    heater = Route.parse(LAMP.request.address.replace("lamp", "heater"), schema=LAMP.request.schema)
+    mesh.grant("panel", Capability(Action.WRITE_REQUEST, heater.address))
+    async with writing(mesh) as (edge, panel, shadow):
+        shadow.device(lambda value: value)
+        for _ in range(earlier):
+            await panel.request(LAMP.request, 0.5, timeout=WAIT_S)
+        subscribe, request = edge.session.runtime.transport.subscribe, panel.session.runtime.transport.request
+        handlers: list[MessageHandler] = []
+
+        async def noting(subject: str, handler: MessageHandler) -> Subscribed:
+            if ".w." in subject:
+                handlers.append(handler)
+            return await subscribe(subject, handler)
+
+        async def broker(subject: str, data: bytes, *, timeout_s: float) -> Message:
+            if ".w." in subject:
+                # The subject stays the same. Only the id of the subscription is that of the heater.
+                handlers[0](Message(subject, data))
+                await until(lambda: rejected["route"] or edge.graph.flow.published(heater))
+                assert not edge.graph.flow.published(heater)
+            return await request(subject, data, timeout_s=timeout_s)
+
+        rejected = edge.session.runtime.refusals.rejected
+        monkeypatch.setattr(edge.transport, "subscribe", noting)
+        await edge.share(heater).ready(WAIT_S)
+        monkeypatch.setattr(panel.transport, "request", broker)
+        assert (await panel.request(LAMP.request, 1.0, timeout=WAIT_S)).value == 1.0

@@ -28,7 +28,7 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action, FrameKind
-from meshfold.core.ports import Subscribed
+from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.broker.jwt import RESPONSE_S
 from meshfold.mesh.records import Write
 from meshfold.mesh.rpc.device_replies import DeviceReplies
@@ -95,7 +95,14 @@ class WriteServer:
         :raises GrantDenied: if the broker's permissions do not allow it
         """
         subject = self._runtime.subjects.route_any_site("w", self._route.addr)
-        self._subscription = await self._runtime.transport.subscribe(subject, self._listener.take_if_ours)
+        self._subscription = await self._runtime.transport.subscribe(subject, self._on_message)
+
+    def _on_message(self, message: Message) -> None:
+        # A request is bound to its subject, but the broker chooses the subscription that gets it.
+        if message.subject.split(".", 4)[-1] == self._route.address:
+            self._listener.take_if_ours(message)
+        else:
+            self._runtime.refusals.reject("route", message.subject)
 
     def take(self, writer: Identity, write: Write) -> Outcome:
         """Publish the value on the local route and return the answer's document, or what must be awaited for it.
