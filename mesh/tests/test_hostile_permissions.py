@@ -144,3 +144,27 @@ async def test_a_revoked_login_shrinks_at_once(mesh: LocalMesh) -> None:
                         await holder.session.runtime.transport.subscribe(subject, lambda message: None)
                     ).close()
         assert hub.session.runtime.book.policy.epoch >= 1
+
+
+async def test_a_member_that_was_asked_once_cannot_answer_the_requests_to_others(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
+        replies: asyncio.Queue[str] = asyncio.Queue()
+
+        def note(message: Message) -> None:
+            if message.data == b"question":
+                replies.put_nowait(message.reply)
+
+        requests: list[asyncio.Task[Message]] = []
+        seen: list[str] = []
+        for node in (liar, hub):
+            subject = node.session.runtime.subjects.node("q", bytes.fromhex(node.id))
+            await node.transport.subscribe(subject, note)
+            requests.append(
+                asyncio.create_task(edge.transport.request(subject, b"question", timeout_s=WAIT_S))
+            )
+            seen.append(await asyncio.wait_for(replies.get(), WAIT_S))
+        for guess in (seen[0], *(f"{seen[0].rpartition('.')[0]}.{number}" for number in range(200))):
+            await liar.transport.publish(guess, b"liar")
+        await liar.transport.barrier()
+        await hub.transport.publish(seen[1], b"hub")
+        assert [(await one).data for one in requests] == [b"liar", b"hub"]

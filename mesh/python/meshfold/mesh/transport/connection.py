@@ -93,7 +93,7 @@ class Connection:
         #: requests without an answer, by reply subject; the result None is a timeout
         self.requests_out: dict[str, asyncio.Future[Message | None]] = {}
         self._inbox = f"{inbox_prefix}.{os.urandom(8).hex()}"
-        self._requests = 0
+        self._listens = False
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -245,10 +245,11 @@ class Connection:
         self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout_s: float
     ) -> Message:
         """Send a checked request and return the first answer. Raises as `NatsTransport.request`."""
-        if not self._requests:
+        if not self._listens:
             self.client.listen(f"{self._inbox}.*", self._on_answer)
-        self._requests += 1
-        reply = f"{self._inbox}.{self._requests}"
+            self._listens = True
+        # Random, because every member may publish to this inbox, and only the first answer counts.
+        reply = f"{self._inbox}.{os.urandom(8).hex()}"
         answer: Message | None = None
         if self.client.send(subject, data, reply, headers):
             answered: asyncio.Future[Message | None] = self._loop.create_future()
