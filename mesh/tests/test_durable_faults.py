@@ -497,3 +497,26 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
         assert "sync_interval 1s" in row["detail"] and not row["warn"]
         assert (await run("route", "purge", COUNTS.text, "--yes"))["events"] == 7
         assert (await api(hub, "INFO"))["state"]["messages"] == 0
+
+
+@pytest.mark.slow
+async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        runtime, log = edge.session.runtime, edge.session.durable.log
+        declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
+        subject = runtime.subjects.route("s", BLOBS.addr)
+        transport: Any = edge.transport
+        # The server replaces the last two bytes with the true size, which so becomes part of an unfinished line.
+        ends = ("Pad: ", "Pad", f"Nats-Expected-Stream: {declared.stream}\r\n Nats-Expected-Stream: ")
+        for number, end in enumerate(ends, 1):
+            label = Label(runtime.identity.tag, 1, number, 1, bytes(32)).encode(declared.ticket, subject, 1)
+            block = f"NATS/1.0\r\n{LABEL_HEADER}: {label}\r\nNats-Msg-Size: 1\r\n{end}\r\n"
+            command = f"HPUB {subject} {len(block)} {len(block) + 900_000}\r\n{block}{'x' * 900_000}\r\n"
+            transport._checked(subject, b"", "", None).client._write(command.encode())
+        rejected, counted = hub.session.runtime.refusals.rejected, 0
+        async with asyncio.timeout(WAIT_S):
+            while counted + rejected["header"] < len(ends):
+                await asyncio.sleep(POLL_S)
+                counted = (await hub.query("durable_state", node="hub", route=BLOBS.address))["events"]
+        assert not counted
+        await stream_shrinks(hub, "messages", 0)

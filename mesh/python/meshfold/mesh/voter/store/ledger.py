@@ -28,7 +28,7 @@ __all__ = ("Ledger",)
 #: Bytes that the server stores with each message, besides subject, headers and data.
 MESSAGE_BYTES: Final = 34
 #: Headers of a message with a label: that, its size, and the expected stream.
-HEADERS_MAX: Final = 3
+HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
 #: Entries that may wait for their checkpoint. Further ones get none, so their writers store them again.
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
 #: Foreign messages that are collected before they are removed, and usages that are saved at once.
@@ -83,7 +83,11 @@ class Ledger:
         *prefix, address = message.subject.split(".", 4)
         record, headers = self.routes.get(address), message.headers
         size = headers.get("Nats-Msg-Size", "")
-        if record is None or len(headers) > HEADERS_MAX or not (size.isdecimal() and len(size) < 10):
+        if record is None or not (size.isdecimal() and len(size) < 10):
+            return False
+        # The server appends the size. After an unfinished line it is part of another header, and `size` is the writer's word.
+        stream = self.head.stream
+        if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
             return False
         label = Label.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
         if label is None:
