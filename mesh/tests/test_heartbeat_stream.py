@@ -11,6 +11,7 @@ from idle_mesh import simulate
 from lying import checkpoint
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
+from meshfold.core.ports import Message
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node.heartbeat_stream import PULSE, SIGN_MS, StreamReader, StreamWriter
 from meshfold.mesh.records import Heartbeat
@@ -82,3 +83,23 @@ async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(mesh: Loc
     found = await simulate(mesh, count, 20)
     assert (found["alive"], found["hear_the_voter"], found["rejected"]) == (count, count - 1, 0)
     assert found["bytes_per_node_s"] < 1500
+
+
+async def test_a_broker_cannot_fill_the_memory_with_heartbeats_on_invented_subjects(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        receiver, moved = hub.session.heartbeat_receiver, list[str]()
+        on_signed, heartbeats, sender = receiver._on_signed, edge.session.heartbeats, edge.id
+
+        def broker(message: Message) -> None:
+            if sender in message.subject:
+                moved.append(f"{message.subject}.{len(moved)}")
+                heartbeats.resync(message.subject)
+                message = Message(moved[-1], message.data)
+            on_signed(message)
+
+        monkeypatch.setattr(receiver, "_on_signed", broker)
+        receiver._followed.clear()
+        await until(lambda: len(moved) >= 2)
+        assert not receiver._followed.keys() & moved

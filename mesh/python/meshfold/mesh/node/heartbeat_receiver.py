@@ -190,7 +190,8 @@ class HeartbeatReceiver:
         if runtime.is_retired(sender):
             raise FrameRejected("revoked", f"{sender.name} was retired")
         theirs = subjects.node("h", sender.tag)
-        if subjects.sender_of_beat(message.subject) != sender.tag:
+        to_us = subjects.beat(sender.tag, runtime.identity.tag)
+        if message.subject not in (theirs, to_us, subjects.voter_beat(sender.tag)):
             raise FrameRejected("role", "a heartbeat on another node's subject")
         try:
             opened = runtime.opener.open_members(introduced.sealed, theirs)
