@@ -14,6 +14,7 @@ from meshfold.core import Event, Route, Schema, route
 from meshfold.core.errors import (
     FrameRejected,
     GrantDenied,
+    NoQuorum,
     PayloadDamaged,
     TooLarge,
     TransportTimeout,
@@ -191,3 +192,21 @@ async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: 
         event, began = await arrived(edge, outsider, SCANS), edge.session.loop.time()
         assert (await outsider.graph.payloads.aopen(event)).data == DATA[:2000]
         assert edge.session.loop.time() - began >= 1.0
+
+
+async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
+    mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await edge.share(SCANS, grace=120.0).ready(WAIT_S)
+        event = edge.graph.payloads.publish_file(SCANS, file)
+        query = {"route": SCANS.address, "reference": event.payload_reference, "number": INDEX, "offset": 0}
+        owner, ask = edge.session.runtime.identity, hub.session.requester.ask
+        assert await ask(owner, "payload", query, WAIT_S)
+
+        def ten_minutes_without_voters(limit_ms: int | None = None) -> bool:
+            return limit_ms is None or limit_ms > 600_000
+
+        monkeypatch.setattr(edge.session.policy_sync, "may_send", ten_minutes_without_voters)
+        with pytest.raises(NoQuorum, match="grace period"):
+            await ask(owner, "payload", query, WAIT_S)

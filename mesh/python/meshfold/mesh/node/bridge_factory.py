@@ -120,9 +120,13 @@ class BridgeFactory:
     def _misses_own_keys(self, route: Route[Any]) -> bool:
         return route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens)
 
+    def in_grace(self, route: Route[Any]) -> bool:
+        """Whether a voter confirmed the policy within the grace period of the mesh, and that of the route."""
+        return self._policy_sync.may_send(self._grace_ms.get(route.address))
+
     def may_send(self, route: Route[Any], at_ms: int) -> bool:
         """Whether a frame may be sealed now: the policy is not too old, and the keys of its epoch are here."""
-        if not self._policy_sync.may_send(self._grace_ms.get(route.address)):
+        if not self.in_grace(route):
             return False
         if route.secrecy == "none":
             return True

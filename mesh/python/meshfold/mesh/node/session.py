@@ -116,7 +116,7 @@ class Session:
             runtime, requester, responder, bridges, receiver, discovery, clock_check, voter, self.metrics
         )
         answer_graph_queries(runtime, responder)
-        PayloadServer(runtime, responder, policy_sync, bridges.shared)
+        PayloadServer(runtime, responder, policy_sync, bridges.shared, self.bridge_factory.in_grace)
         self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 
     @cached_property

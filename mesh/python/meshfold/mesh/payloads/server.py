@@ -7,7 +7,15 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from meshfold.core import Address, Route
-from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, PayloadGone, TooLarge, WouldBlock
+from meshfold.core.errors import (
+    FrameRejected,
+    GrantDenied,
+    MeshfoldError,
+    NoQuorum,
+    PayloadGone,
+    TooLarge,
+    WouldBlock,
+)
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX, ChunkIndex
 from meshfold.core.payloads.reference import Reference
@@ -17,6 +25,7 @@ from meshfold.mesh.records import VALUE_BYTES_MAX, convert
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.subjects import GROUP
 from meshfold.security import CaveatKind, Identity
 from msgspec import structs
 
@@ -32,6 +41,7 @@ class PayloadServer:
     """Sends chunks to readers. The grant is checked for each chunk, so a revocation ends a transfer.
 
     :param shared: returns the route with an address, if this node shares it
+    :param in_grace: whether a voter was heard within the grace period of a route
     """
 
     def __init__(
@@ -40,10 +50,12 @@ class PayloadServer:
         responder: Responder,
         policy_sync: PolicySync,
         shared: Callable[[str], Route[Any] | None],
+        in_grace: Callable[[Route[Any]], bool],
     ) -> None:
         self._runtime = runtime
         self._policy_sync = policy_sync
         self._shared = shared
+        self._in_grace = in_grace
         self._reads = asyncio.Semaphore(READS_MAX)
         self._waiting = 0
         responder.answers("payload", self._answer)
@@ -56,6 +68,12 @@ class PayloadServer:
         if route is None:
             # Readers try again, because this node may just have started.
             raise WouldBlock(f"{self._runtime.name} does not share {address.short}", route=address.short)
+        if not self._in_grace(route):
+            raise NoQuorum(
+                f"no voter has confirmed the policy within the grace period of {route.text}",
+                fix="start a voter",
+                group=GROUP,
+            )
         if self._waiting >= WAITING_MAX:
             raise WouldBlock(f"{self._runtime.name} is busy with other payloads", route=route.text)
         self._waiting += 1
