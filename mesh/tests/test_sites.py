@@ -336,3 +336,23 @@ def test_mirrors_of_different_routes_and_sites_differ() -> None:
     names = (("a/b", "c"), ("a", "b/c"), ("a", "b"), ("x" * 48, "y"), ("x" * 48, "z"))
     addresses = [Address.of("edge", *name, layer=layer) for name in names for layer in ("logical", "raw")]
     assert len({mirror_of(one, name).address for one in addresses for name in ("oslo", "bodo")}) == 20
+
+
+@pytest.mark.slow
+async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
+    tmp_path: Path, relay: str
+) -> None:
+    async with pair(tmp_path, relay) as (oslo, bergen), end(oslo, bergen):
+        folder = folder_of(oslo, bergen)
+
+        def backlog() -> int:
+            return sum(row["backlog"] for row in sites.status(folder)["routes"])
+
+        async with oslo.node("edge") as edge:
+            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+            await eventually(lambda: backlog() == 1)
+        async with oslo.node("edge") as edge:
+            personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True)
+            await store(edge, edge.share(personal, contract="at_least_once"), [2])
+            await eventually(lambda: backlog() > 1 or "it is shreddable" in str(sites.status(folder)))
+        assert backlog() == 1

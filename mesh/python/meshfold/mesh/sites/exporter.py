@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected
+from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.mesh.durable import DurableLog, Follower, Position, StoredBatch
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, fill_entries, pack, unpack
@@ -25,12 +25,14 @@ from meshfold.security.frame import Flags
 from meshfold.security.tunnel import Card
 from meshfold.security.voucher import Voucher
 
-__all__ = ("Exporter", "batches_in")
+__all__ = ("SHREDDABLE", "Exporter", "batches_in")
 
 #: A parcel is closed at this size, or a quarter of an interval after its first frame.
 PARCEL_BYTES: Final = 64 * 1024
 #: Attempts to tell a producer that its events have arrived.
 ACKNOWLEDGE_ATTEMPTS: Final = 5
+#: Why a route is not sent.
+SHREDDABLE: Final = "it is shreddable, and a key that has left the site could not be erased"
 
 
 class _Collector(Follower):
@@ -60,6 +62,9 @@ class _Collector(Follower):
         opened, runtime = await super()._open(route, header, frame, sender, payloads), self._runtime
         if opened is None:
             return None
+        # It may have become so after the link began to send it.
+        if runtime.keyring.epochs.outside(route.addr.tokens):
+            raise WiringError(SHREDDABLE, item=route.text)
         if self._voucher_for != (wanted := (sender.raw, header.key_epochs, header.flags)):
             # The directory has the renewed identity of a node whose first issuer was removed.
             current = runtime.directory.lookup(sender.tag) or sender
@@ -104,6 +109,7 @@ class Exporter:
         """Add verified frames to the lane until cancelled. It waits while the lane is full. Raises as `Follower.next`.
 
         :param working: is called after each step
+        :raises WiringError: if the route has become shreddable
         """
         lane = self._lane
         position = Position.decode(lane.place) if lane.place else Position()

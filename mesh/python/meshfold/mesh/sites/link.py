@@ -24,7 +24,7 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.sites.endpoint import Endpoint, Now
-from meshfold.mesh.sites.exporter import Exporter
+from meshfold.mesh.sites.exporter import SHREDDABLE, Exporter
 from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import LANES_MAX, Journal, open_journal
@@ -267,7 +267,7 @@ class _Link:
         self._exported.add(route.address)
         lane = journal.outgoing.get(route.address)
         if self._runtime.keyring.epochs.outside(route.addr.tokens):
-            self._note(subject, "it is shreddable, and a key that has left the site could not be erased")
+            self._note(subject, SHREDDABLE)
         elif lane is None and len(journal.outgoing) >= LANES_MAX:
             self._note(subject, f"a link carries at most {LANES_MAX} routes")
         else:
