@@ -309,6 +309,8 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             {"Pad": "x" * 9000},
         ):
             await liar.transport.publish(own, b"junk", reply=victim, headers=headers)
+        # The acknowledgement reaches the API. Only the server's strict mode refuses it there.
+        await liar.transport.publish(own, b"junk", reply=delete.replace("DELETE", "PURGE"))
         broker = wide_open(mesh)
         await broker.connect()
         for data in (original.data, original.data[:-1], original.data[:-70] + bytes(70)):
