@@ -135,6 +135,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "restore": (lambda m: ["saved", "--dir", "new", "--key-file", "state/root.key"], ("voter", "restored")),
     "service nats-config": (lambda m: ["--dir", "other", "--out", "nats.conf"], ("servers",)),
     "service install": (lambda m: ["--dir", "other", "--user", "root", "--out", "."], ("units",)),
+    "new app": (lambda m: [], ("files",)),
     "invite": (lambda m: ["somebody"], ("mesh", "node", "id", "token")),
     "join": (lambda m: ["--dir", "second", "--token-file", _token(m)], ("mesh", "node", "id")),
     "node ls": (lambda m: [], ("nodes",)),
@@ -143,7 +144,7 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "bench": (lambda m: ["local", "--quick"], ("results",)),
 }
 #: Commands that other tests run, because they need a special mesh, such as one with a clone.
-ELSEWHERE = {"up", "node health", "node decide", "control rm"}
+ELSEWHERE = {"up", "ui", "node health", "node decide", "control rm"}
 
 
 def _token(machine: Machine) -> str:

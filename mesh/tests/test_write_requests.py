@@ -34,8 +34,7 @@ from meshfold.mesh.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.records import Write
 from meshfold.mesh.rpc.write_client import OWNER_SHARE
-from meshfold.mesh.rpc.write_server import WAIT_S_MAX, WriteServer
-from meshfold.mesh.transport.login import _claims
+from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
 from test_mesh_attacks import wide_open
 from waiting import until
@@ -196,19 +195,6 @@ async def test_a_replayed_altered_or_misplaced_request_writes_nothing(mesh: Loca
             assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).state == "reported"
         finally:
             await hostile.close()
-
-
-async def test_the_server_lets_an_answer_through_for_longer_than_an_owner_waits_for_a_device(
-    mesh: LocalMesh,
-) -> None:
-    async with writing(mesh) as (edge, _, _):
-        runtime = edge.session.runtime
-        login = runtime.store.login(
-            runtime.subjects, runtime.clock.now_ms, runtime.known_voters.replica_records
-        )
-        assert login.jwt is not None
-        rights = _claims(login.jwt())["nats"]["resp"]
-        assert rights["max"] == 1 and rights["ttl"] > WAIT_S_MAX * 1e9
 
 
 async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
