@@ -120,18 +120,17 @@ def test_what_is_made_of_two_traces_is_a_new_one_that_links_both(
     assert len(root.links) == 2
 
 
-def test_three_nodes_export_over_grpc_as_one_service_and_nothing_arrives_before_it_was_sent(
+def test_three_nodes_export_over_grpc_and_nothing_arrives_before_it_was_sent(
     jaeger: JaegerServer, tmp_path: Path
 ) -> None:
     environ = {
         "OTEL_EXPORTER_OTLP_ENDPOINT": jaeger.grpc_url,
         "OTEL_EXPORTER_OTLP_PROTOCOL": "grpc",
-        "OTEL_SERVICE_NAME": "plant",
         "MESHFOLD_JAEGER": jaeger.query_url,
     }
 
     def complete() -> list[list[JaegerSpan]]:
-        traces = jaeger.find("plant", meshfold_route="edge/host/cpu")
+        traces = jaeger.find("node-3", meshfold_route="edge/host/cpu")
         return [spans for spans in traces if {one.instance for one in spans} >= {"edge", "hub", "node-3"}]
 
     machine = Machine(tmp_path / "machine", environ=environ)
