@@ -212,3 +212,25 @@ def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> Non
         host.commit(7.0)
     assert "lazy payload" in host.queue.snapshot("a").dead_letters[0].reason
     assert host.queue.redrive("request", None) == 0
+
+
+@pytest.mark.parametrize(("names", "tickets"), [(2100, 0), (250, 1024)])
+def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_others(
+    names: int, tickets: int
+) -> None:
+    host = Host(queue_spec(QueueSettings.of("test", NUMBERS, None, None, None, None)))
+    host.queue.take(NUMBERS, [Graph().publish(NUMBERS, 1)])
+    query = LeaseQuery("test", "consumers", "honest/one", b"", 1, 0, b"")
+    host.queue.join(query)
+    leased = host.queue.lease(query)
+    ack = SettleQuery(
+        "test", "consumers", query.member, leased.incarnation, 1, [Outcome(leased.leases[0][0], "ack")]
+    )
+    assert host.queue.settle(ack) == []
+    outcomes = [Outcome(2**62, "ack")] * tickets
+    for at in range(names):
+        host.queue.settle(SettleQuery("test", "consumers", f"liar/{at}", b"", 1, outcomes))
+    host.commit()
+    host.take_over()
+    assert sum(map(len, host.parts.values())) < 2**20 and len(host.parts) < 2100
+    assert host.queue.settle(ack) == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
@@ -32,8 +33,9 @@ __all__ = ("QueueTask", "queue_spec")
 
 #: A consumer that has not asked for so long has left, and its jobs are delivered again.
 SILENT_NS: Final = 6_000_000_000
-#: Answers that are remembered for repeated queries.
-ANSWERS_MAX: Final = 2048
+#: Bytes of the answers that are remembered for repeated queries, and what the name of each counts.
+ANSWERS_BYTES_MAX: Final = 1024 * 1024
+NAME_BYTES: Final = 512
 #: Bytes of results after which further ones wait for the next commit.
 RESULT_BYTES: Final = 2 * 1024 * 1024
 DEAD_SHOWN_MAX: Final = 100
@@ -249,9 +251,17 @@ class QueueTask(Task):
     def _remember(self, asker: str, number: int, answer: list[int]) -> list[int]:
         self._answers.pop(_ANSWER + asker, None)
         self._answers[_ANSWER + asker] = msgspec.msgpack.encode((number, answer))
-        if len(self._answers) > ANSWERS_MAX:
-            del self._answers[next(iter(self._answers))]
+        while sum(map(len, self._answers.values())) + NAME_BYTES * len(self._answers) > ANSWERS_BYTES_MAX:
+            self._evict_answer()
         return answer
+
+    def _evict_answer(self) -> None:
+        """Forget the oldest answer of the node that uses the most room. An asker's name begins with `NODE/`."""
+        used = Counter[str]()
+        for name, data in self._answers.items():
+            used[name.partition("/")[0]] += NAME_BYTES + len(data)
+        ((node, _),) = used.most_common(1)
+        del self._answers[next(name for name in self._answers if name.partition("/")[0] == node)]
 
     def gauges(self) -> dict[str, int]:
         """Return the number of jobs, of dead letters and of consumers."""

@@ -118,7 +118,7 @@ class QueueServer:
         require_work(self._runtime.book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         term, task = self._running(query.queue)
         count = task.redrive(
-            f"{sender.name} {query.request}", None if query.jobs is None else set(query.jobs)
+            f"{sender.name}/redrive/{query.request}", None if query.jobs is None else set(query.jobs)
         )
         await term.commit()
         return {"redriven": count}
