@@ -14,6 +14,7 @@ from meshfold.core import Schema, Stream, route
 from meshfold.core.errors import WouldBlock
 from meshfold.core.flow.mailbox import MailboxDescriptor
 from meshfold.core.model.policy import FlowPolicy
+from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold.mesh.bridge.outgoing import TAP_EVENTS_MAX
 from meshfold.mesh.local import LocalMesh
@@ -347,3 +348,20 @@ async def test_s7_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
         assert found == list(range(1000))
         row = await accounts(hub)
     assert (row["offered"], row["delivered"], row["unexplained"]) == (1000, 1000, 0)
+
+
+async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -> None:
+    async with joined(mesh) as (hub, edge):
+        await edge.share(FRAMES).ready(WAIT_S)
+        runtime, seen = edge.session.runtime, list[Message]()
+        meant, other = (edge.session.bridges.outgoing[r.address]._credit for r in (NUMBERS, FRAMES))
+        assert meant is not None and other is not None
+        await meant.close()
+        await runtime.transport.subscribe(runtime.subjects.route_any_site("c", NUMBERS.addr), seen.append)
+        send = hub.session.bridges.incoming[NUMBERS.address]._send_credit
+        await send(Credit(runtime.identity.tag, edge.graph.incarnation, 0, 7))
+        await until(lambda: seen)
+        other._on_message(seen[0])
+        meant._on_message(seen[0])
+        assert (other.credit.received, meant.credit.received) == (0, 1)
+        assert runtime.refusals.rejected["route"] == 1

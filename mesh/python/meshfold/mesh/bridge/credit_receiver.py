@@ -166,6 +166,9 @@ class CreditReceiver:
     def _on_message(self, message: Message) -> None:
         runtime = self._runtime
         try:
+            # A frame is bound to its subject, but the broker chooses the subscription that gets it.
+            if message.subject.split(".", 4)[-1] != self._address.text:
+                raise FrameRejected("route", "the subject of another route")
             opened = runtime.opener.open_members(message.data, message.subject)
             if opened.header.kind != FrameKind.CREDIT:
                 raise FrameRejected("kind", opened.header.kind.name)
