@@ -14,7 +14,7 @@ from meshfold.core.payloads.lazy import LazyPayloadSource
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.queues.messages import LeaseQuery
 from meshfold.mesh.telemetry.metrics import render
-from meshfold.security import Capability
+from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
 
@@ -134,3 +134,27 @@ async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> Non
         hub.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))
         job = await a.queue("scans", scans).consumer().areceive()
         assert (await a.graph.payloads.aopen(job.event)).data == bytes(1_000_000)
+
+
+async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -> None:
+    # Nodes with such names have no grant to read by default.
+    since = (Caveat(CaveatKind.SINCE_MS, (1,)),)
+    mesh.grant("link-late", Capability(Action.META_READ, ">"), Capability(Action.PAYLOAD_OPEN, ">", since))
+    async with (
+        mesh.node("hub") as hub,
+        worker(mesh, "a") as a,
+        mesh.node("link-late") as late,
+        mesh.node("link-blind") as blind,
+    ):
+        hub.share(JOBS, contract="at_least_once")
+        hub.graph.publish(JOBS, 1)
+        job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
+        await job.nack(retryable=False, reason="secret")
+        for node, reason in ((hub, "consumers, attempt 1: secret"), (late, "")):
+            found = await node.session.failover.queues.host_of("jobs").snapshot(WAIT_S)
+            assert [one.reason for one in found.dead_letters] == [reason]
+        for name in ("jobs", "unknown"):
+            with pytest.raises(GrantDenied, match="may not see queues"):
+                await blind.session.requester.ask(
+                    a.session.runtime.identity, "queue_show", {"queue": name}, WAIT_S
+                )

@@ -13,6 +13,7 @@ from meshfold.mesh.queues.messages import TASK, AdminQuery, LeaseQuery, MemberQu
 from meshfold.mesh.queues.queue_task import QueueTask
 from meshfold.mesh.records import convert
 from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.authorization import require_action
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.runtime.work_names import require_work
 from meshfold.mesh.work.term import Term
@@ -103,11 +104,15 @@ class QueueServer:
         return {}
 
     async def _show(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        # The voters ask for the same grant before they list the names of queues.
+        require_action(self._runtime.book, sender, Action.META_READ, "see queues")
         _, task = self._running(convert(args, AdminQuery).queue)
         book, jobs = self._runtime.book, task.settings.jobs.addr
         book.require(sender.tag, Action.META_READ, jobs)
         found = task.snapshot(self._runtime.name)
-        if not book.decide(sender.tag, Action.PAYLOAD_OPEN, jobs).allowed:
+        try:
+            self._require_jobs(sender, task)
+        except GrantDenied:
             # The message of an exception often contains parts of the job.
             letters = tuple(structs.replace(one, reason="") for one in found.dead_letters)
             found = structs.replace(found, dead_letters=letters)

@@ -78,7 +78,7 @@ class WorkQueue(Generic[T]):
             return self._consumers[-1]
 
     def snapshot(self, timeout: float = 10.0) -> Reply[QueueSnapshot]:
-        """Return the present state of the queue. The reasons of dead letters need PAYLOAD_OPEN on the jobs.
+        """Return the present state of the queue. The reasons of dead letters need PAYLOAD_OPEN on the jobs, without caveats.
 
         :param timeout: seconds
         :raises TransportTimeout: if no node runs the queue
