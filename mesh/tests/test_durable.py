@@ -13,7 +13,9 @@ from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, Trans
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bench import DURABLE_FIGURES, durable_cases
 from meshfold.mesh.durable import Origin, Position, Retention, Sections
+from meshfold.mesh.durable.messages import Acknowledge, to_document
 from meshfold.mesh.local import LocalMesh
+from meshfold.security import Capability
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
 from waiting import WAIT_S
 
@@ -218,3 +220,16 @@ def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.Mon
     for case in durable_cases(peers=True):
         assert all(run(10) > 0 for run in (case.run, *case.peers.values()))
     assert DURABLE_FIGURES[0].run(True) > 0
+
+
+async def test_a_reader_of_metadata_cannot_report_events_as_replicated(mesh: LocalMesh) -> None:
+    mesh.grant("link-blind", Capability(Action.META_READ, ">"))
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("link-blind") as blind:
+        shared, producer = edge.share(COUNTS, contract="at_least_once"), edge.session.runtime.identity
+        await store(edge, shared, [1])
+        query = to_document(Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated"))
+        await blind.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
+        with pytest.raises(TransportTimeout):
+            await shared.reached("replicated", 0.05)
+        await hub.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
+        await shared.reached("replicated", WAIT_S)

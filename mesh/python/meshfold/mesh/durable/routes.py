@@ -111,9 +111,10 @@ class DurableRoutes:
 
     async def _acknowledge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         query = from_document(args, Acknowledge)
-        # A reader of metadata does not have the events. A link may carry them without opening them.
-        action = Action.PAYLOAD_OPEN if query.level == "stored" else Action.META_READ
-        allowed = self._runtime.book.decide(sender.tag, action, Address.parse(query.route)).allowed
+        # A reader of metadata does not have the events.
+        allowed = self._runtime.book.decide(
+            sender.tag, Action.PAYLOAD_OPEN, Address.parse(query.route)
+        ).allowed
         if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
             self._shares[query.route].acknowledged(query.level, query.seq)
         return {}
