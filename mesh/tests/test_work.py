@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from meshfold.consensus import Lease
 from meshfold.core import Graph, JoinInput, Schema, field, route, value
-from meshfold.core.errors import GrantDenied, TooLarge, WiringError
+from meshfold.core.errors import GrantDenied, QueueFull, TooLarge, WiringError
+from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
@@ -268,3 +269,22 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
         b.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) >= 40)
         assert sorted(one.value for one in totals[20:]) == list(range(0, 40, 2))
+
+
+async def test_one_node_cannot_take_all_places_in_the_roster(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def report(node: Node, work: str, ttl_ms: int = 60_000) -> None:
+        args = {"work": work, "ttl_ms": ttl_ms, "report": b""}
+        await node.session.voter_client.ask_once("work_roster", args, WAIT_S)
+
+    monkeypatch.setattr("meshfold.mesh.voter.roster_handlers.WORKS_PER_NODE_MAX", 2)
+    async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
+        for work in ("one", "two", "one"):
+            await report(a, work)
+        await report(b, "three")
+        for work in ("three", "four"):
+            with pytest.raises(QueueFull, match="at most 2 works"):
+                await report(a, work)
+        await report(a, "one", 0)
+        await report(a, "four")

@@ -21,6 +21,7 @@ from meshfold.security import Identity
 __all__ = ("RosterHandlers",)
 
 WORKS_MAX: Final = 1024
+WORKS_PER_NODE_MAX: Final = 256
 CANDIDATES_MAX: Final = 64
 REPORT_BYTES_MAX: Final = 10 * 1024
 
@@ -61,6 +62,8 @@ class RosterHandlers:
         now_ms = self._runtime.clock.mono_ms()
         if query.work not in self._works:
             self._works = {work: found for work in self._works if (found := self._living(work, now_ms))}
+        if sender.name not in self._living(query.work, now_ms):
+            self._require_place(sender.name, query.work, now_ms)
         roster = self._living(query.work, now_ms) | {sender.name: _Entry(now_ms + query.ttl_ms, query.report)}
         if len(roster) > CANDIDATES_MAX or len(self._works) + (query.work not in self._works) > WORKS_MAX:
             raise QueueFull(
@@ -70,6 +73,16 @@ class RosterHandlers:
             )
         self._works[query.work] = roster
         return {"reports": {name: entry.report for name, entry in roster.items()}}
+
+    def _require_place(self, node: str, work: str, now_ms: int) -> None:
+        taken = sum(node in roster and roster[node].until_ms > now_ms for roster in self._works.values())
+        if taken >= WORKS_PER_NODE_MAX:
+            raise QueueFull(
+                f"{node} can be a candidate for at most {WORKS_PER_NODE_MAX} works",
+                fix="declare this one on other nodes",
+                route=work,
+                capacity=WORKS_PER_NODE_MAX,
+            )
 
     def _living(self, work: str, now_ms: int) -> dict[str, _Entry]:
         return {name: entry for name, entry in self._works.get(work, {}).items() if entry.until_ms > now_ms}
