@@ -170,3 +170,16 @@ def test_an_invite_that_makes_no_sense_is_refused_and_none_is_made(
     assert isinstance(answer.exception, ConfigError)
     assert says in str(answer.exception)
     assert json.loads(CliRunner().invoke(app, invite(tmp_path, "--list")).stdout)["invites"] == []
+
+
+def test_an_invite_takes_its_url_from_the_option_the_variable_or_the_mesh(tmp_path: Path) -> None:
+    def url(variable: str | None, *options: str) -> str:
+        made = CliRunner().invoke(
+            app, invite(tmp_path, "edge", *options), env={"MESHFOLD_INVITE_NATS": variable}
+        )
+        return JoinToken.decode(json.loads(made.stdout)["token"]).url
+
+    CliRunner().invoke(app, init(tmp_path, "--nats", "nats://127.0.0.1:1"))
+    assert url(None) == "nats://127.0.0.1:1"
+    assert url("nats://127.0.0.1:2") == "nats://127.0.0.1:2"
+    assert url("nats://127.0.0.1:2", "--nats", "nats://127.0.0.1:3") == "nats://127.0.0.1:3"

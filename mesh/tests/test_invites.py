@@ -1,0 +1,55 @@
+"""What `meshfold invite` causes in a mesh that runs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+from meshfold.core import Address
+from meshfold.core.model.registry import Action
+from meshfold.mesh.cli.app import app
+from meshfold.mesh.enrolment.join_client import join
+from meshfold.security.join import JoinToken
+from separate_folders import Machines, founded
+from typer.testing import CliRunner
+from waiting import until
+
+
+async def invite(machines: Machines, *options: str) -> str:
+    context = str(machines.home / "hub" / "context.json")
+    words = ["invite", *options, "--nats", machines.server.url, "--json", "--context", context]
+    made = await asyncio.to_thread(CliRunner().invoke, app, words, catch_exceptions=False)
+    return str(json.loads(made.stdout)["token"])
+
+
+async def test_a_node_owns_the_routes_of_the_owners_in_its_invite(tmp_path: Path) -> None:
+    async with founded(tmp_path, "hub") as machines:
+        await join(await invite(machines, "edge", "--owner", "kiln", "--owner", "press"), tmp_path / "edge")
+        await machines.start("edge")
+        book, tag = (
+            machines.nodes["hub"].session.runtime.book,
+            machines.nodes["edge"].session.runtime.identity.tag,
+        )
+        for owner in ("edge", "kiln", "press", "other"):
+            assert book.decide(tag, Action.OWN, Address.of(owner, "oil", "bar")).allowed == (owner != "other")
+
+
+async def test_metrics_tell_when_the_issuer_and_the_first_fleet_expire(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.voter.voter_services.FOLDER_S", 0.05)
+    async with founded(tmp_path, "hub") as machines:
+
+        def expires_ms(kind: str) -> object:
+            return machines.nodes["hub"].session.metrics.document()["expires_ms"].get(kind)
+
+        await until(lambda: expires_ms("issuer"))
+        assert expires_ms("issuer") == machines.authority("hub").issuer.certificate.not_after_ms
+        assert expires_ms("join_token") is None
+        await invite(machines, "single", "--for", "1h")
+        await invite(machines, "robot", "--uses", "2", "--for", "4h")
+        await invite(machines, "worker", "--uses", "2", "--for", "2h")
+        renewed = JoinToken.decode(await invite(machines, "worker", "--uses", "2", "--for", "3h"))
+        await until(lambda: expires_ms("join_token") == renewed.expires_ms)
