@@ -81,7 +81,7 @@ class Up:
     def leftovers(self) -> list[str]:
         """Return the command lines of child processes that are still running."""
         alive = [child for child in self._seen.values() if child.is_running()]
-        _, alive = psutil.wait_procs(alive, timeout=10)
+        _, alive = psutil.wait_procs(alive, timeout=RUN_S)
         return [" ".join(child.cmdline()) for child in alive if child.status() != psutil.STATUS_ZOMBIE]
 
     def stop(self) -> None:
