@@ -83,7 +83,7 @@ def signature(name: str, thing: Any) -> str:
         return ""
     text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", str(found))
     text = re.sub(r"ForwardRef\('(.*?)'\)", r"\1", text)
-    text = re.sub(r"<[^<>]*>+", "...", re.sub(r"^\(self(, /)?(, )?", "(", text))
+    text = re.sub(r"<function .*? at 0x\w+>|<[^<>]*>+", "...", re.sub(r"^\(self(, /)?(, )?", "(", text))
     text = re.sub(r"\b(meshfold|typing|collections)(\.[a-z_]+)*\.", "", text)
     return f"`{'await ' if inspect.iscoroutinefunction(thing) else ''}{name}{text.removesuffix(' -> None')}`"
 
