@@ -17,6 +17,8 @@ import pytest
 from machines import RUN_S, Machine, wait_for
 from meshfold.mesh.up.stale_state import remove_stale
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[Machine]:

@@ -21,6 +21,8 @@ from machines import RUN_S, Machine, wait_for
 from meshfold.mesh.apps.host_sampler import routes_of
 from meshfold.mesh.broker import find_server
 
+pytestmark = pytest.mark.slow
+
 BROKER, HUB, EDGE = "10.77.0.1", "10.77.0.2", "10.77.0.3"
 
 #: A program that reads every packet in its network namespace until SIGTERM. Then it prints the number of bytes, and how often

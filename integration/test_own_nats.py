@@ -16,6 +16,8 @@ from machines import Machine, Server, wait_for
 from meshfold.mesh.apps.host_sampler import routes_of
 from test_transport_nats import write_pair
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def started() -> Iterator[list[Any]]:

@@ -122,6 +122,7 @@ def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
     assert process.leftovers() == []
 
 
+@pytest.mark.slow
 def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -165,6 +166,7 @@ def test_more_voters_than_members_or_an_even_number_are_refused(up: Callable[...
         assert said in process.errors()
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -209,6 +211,7 @@ def test_a_killed_child_is_named_restarted_and_leaves_nothing(
     assert process.leftovers() == []
 
 
+@pytest.mark.slow
 def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:

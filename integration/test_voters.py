@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from machines import Machine, Server, wait_for
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("hub-1", "hub-2", "hub-3")
 
 
@@ -112,7 +114,6 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
     wait_for(lambda: not [one for one in voters.status()["problems"] if "voter" in one], voters.logs)
 
 
-@pytest.mark.slow
 def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Path) -> None:
     machines = {name: Machine(tmp_path / name) for name in (*NAMES, "hub-4")}
     first, second = machines["hub-1"], machines["hub-2"]

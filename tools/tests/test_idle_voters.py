@@ -7,6 +7,8 @@ from pathlib import Path
 import idle_voters
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_group_that_is_left_alone_holds_no_election(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", "")
