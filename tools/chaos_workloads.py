@@ -139,7 +139,10 @@ class Events(Workload):
 
     async def _account(self, name: str) -> dict[str, Any]:
         rows = (await self.driver.query("flow", node=name, timeout=WAIT_S))["routes"]
-        sums = {key: sum(abs(row[key]) for row in rows) for key in ("offered", "delivered", "unexplained")}
+        sums = {
+            key: sum(abs(row[key]) for row in rows)
+            for key in ("offered", "delivered", "replayed", "unexplained")
+        }
         return (
             self._report(name)
             | sums
@@ -149,10 +152,12 @@ class Events(Workload):
 
 def event_faults(reader: dict[str, Any], producer: dict[str, Any], lossless: bool) -> list[str]:
     """What is wrong with the figures of a reader."""
+    # A reader that restarts first gets the retained value, which is counted as replayed.
+    counted = reader["delivered"] + reader["replayed"]
     checks = {
         "events are unexplained": reader["unexplained"],
         "events came twice or out of order": reader["out_of_order"],
-        "the mesh counts other deliveries than the reader": reader["delivered"] != reader["received"],
+        "the mesh counts other deliveries than the reader": counted != reader["received"],
         "the last event did not arrive": reader["last"] != producer["last"],
         "events were lost": lossless and reader["received"] != producer["published"],
     }

@@ -6,7 +6,7 @@ import pytest
 from chaos_durable import COUNT_SHIFT, tally
 from chaos_workloads import event_faults
 
-READER = {"received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
+READER = {"replayed": 0, "received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
 PRODUCER = {"published": 10, "last": 9}
 
 

@@ -391,6 +391,7 @@ class IncomingBridge(Bridge):
             "published": published,
             "offered": offered,
             "delivered": counters.delivered,
+            "replayed": counters.replayed,
             "dropped": lost,
             "pending": pending,
             "unexplained": offered - counters.delivered - sum(lost.values()) - pending,
