@@ -210,9 +210,10 @@ def test_after_docker_kill_events_flow_again_and_every_loss_is_explained(
     if victim == "hub":
         # A new incarnation of the reader counts from where it began to read.
         hub_life = containers.hub.ledger()[-1][0]
-        # It first receives the latest earlier value, which is not counted.
-        _, *got = [int(number) for reader, _, number in containers.hub.ledger() if reader == hub_life]
         row = found[first_life]
+        # Unless a newer value arrives sooner, it first receives the latest earlier one, which counts as replayed.
+        got = [int(number) for reader, _, number in containers.hub.ledger() if reader == hub_life]
+        got = got[row["replayed"] :]
         assert row["delivered"] == len(got)
         assert sum(row["dropped"].values()) == got[-1] - got[0] + 1 - len(got)
         assert row["unknown_tail"] == 0
