@@ -53,6 +53,8 @@ def flows(mesh: ContainerMesh, more_than: int = 0) -> bool:
 
 def settle(mesh: ContainerMesh, until: Until) -> dict[str, dict[str, Any]]:
     """Stop the edge node, and wait until the hub has counted everything that it reported at its end."""
+    # Buffered events can arrive before the connection works in both directions. Without it, the node cannot report its end.
+    until(lambda: mesh.hub.ask("audit", "flow")[0] == 0, "every node to answer")
     assert mesh.edge.end() == 0, mesh.edge.text()
     last_life, last = next(reversed(published(mesh).items()))
 
