@@ -2,7 +2,7 @@
 #
 #   docker build --build-arg BASE=registry.example/python:3.11 --build-arg BUILDER=registry.example/rust -t meshfold .
 #
-# BASE is the base of the final image. It needs Python 3.11 or newer with venv, and glibc 2.34 or newer (Debian 12, RHEL 9).
+# BASE is the base of the final image. It needs Python 3.11 or newer with venv, GNU coreutils, and glibc 2.34 or newer (Debian 12, RHEL 9).
 # BUILDER compiles the wheels. It needs Rust 1.90 or newer and a C linker. If it has no Python, Python is installed with apt.
 # Both must have the same architecture. BuildKit is not needed, so older Docker engines can build the image too.
 ARG BASE=python:3.11-slim
@@ -56,5 +56,6 @@ WORKDIR /var/lib/meshfold
 VOLUME /var/lib/meshfold
 EXPOSE 8080
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["meshfold", "node", "health"]
-ENTRYPOINT ["meshfold"]
+# Process 1 loses a signal that arrives before its handler is set, unless the signal is blocked.
+ENTRYPOINT ["env", "--block-signal=TERM", "meshfold"]
 CMD ["node", "run"]

@@ -6,6 +6,7 @@ import json
 import os
 import pty
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -80,6 +81,19 @@ def test_hl9_a_node_that_is_told_to_stop_while_it_starts_leaves_no_partial_state
     answer = machine.meshfold("status", "--context", "mesh/context.json")
     assert answer.returncode == 1, answer.stderr
     assert "127.0.0.1:1" in answer.stderr
+
+
+def test_process_1_of_the_image_obeys_a_sigterm_that_arrives_before_python_starts(machine: Machine) -> None:
+    as_process_1 = ("unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
+    if shutil.which("unshare") is None or machine.run(*as_process_1, "true").returncode != 0:
+        pytest.skip("process namespaces are not available")
+    dockerfile = (Path(__file__).parents[1] / "Dockerfile").read_text()
+    *wrapper, _ = json.loads(dockerfile.partition("\nENTRYPOINT ")[2].splitlines()[0])
+    signalled = ("bash", "-c", 'kill -TERM $$; exec "$@"', "-")
+    done = machine.run(
+        *as_process_1, *wrapper, *signalled, sys.executable, "-m", "meshfold.mesh", "--version"
+    )
+    assert done.returncode == 128 + signal.SIGTERM
 
 
 def test_hl7_a_second_mesh_on_one_state_directory_is_refused_and_the_first_goes_on(machine: Machine) -> None:

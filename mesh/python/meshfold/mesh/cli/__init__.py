@@ -10,12 +10,14 @@ INTERRUPTED = 130
 
 def main() -> None:
     """Run the command line. Ctrl-C exits without a traceback, even during imports."""
-    if os.getpid() == 1:
-        import signal
+    import signal
 
+    if os.getpid() == 1:
         # Process 1 of a container ignores signals for which it has no handler.
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, lambda number, frame: os._exit(128 + number))
+    # The image blocks SIGTERM while Python starts, so that it is kept until now.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     try:
         from meshfold.mesh.cli.interrupts import exit_on_interrupt
 

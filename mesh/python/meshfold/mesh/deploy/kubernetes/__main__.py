@@ -41,6 +41,8 @@ def _retry(work: Callable[[], None], timeout_s: float = math.inf) -> None:
 
 def _main(role: str, *arguments: str) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    # The chart blocks SIGTERM while Python starts, so that it is kept until now.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
     port = int(os.environ["MESHFOLD_HEALTH_LISTEN"].rpartition(":")[2])
     if role == "test":
