@@ -77,7 +77,7 @@ def test_one_trace_spans_edge_and_hub_with_right_parents_and_is_found_by_event_i
 ) -> None:
     published, derived, _ = events
     assert published[1] == derived[1]
-    by_name = named(whole(jaeger, published[1], 6))
+    by_name = named(whole(jaeger, published[1], 8))
     assert set(by_name) == {
         "edge: publish edge/thermal/raw",
         "edge: send edge/thermal/raw",
@@ -85,8 +85,12 @@ def test_one_trace_spans_edge_and_hub_with_right_parents_and_is_found_by_event_i
         "hub: pipe hub/thermal/mean",
         "hub: send hub/thermal/mean",
         "edge: process hub/thermal/mean",
+        "nats: forward edge/thermal/raw",
+        "nats: forward hub/thermal/mean",
     }
     parents = {
+        "nats: forward edge/thermal/raw": "edge: send edge/thermal/raw",
+        "nats: forward hub/thermal/mean": "hub: send hub/thermal/mean",
         "edge: publish edge/thermal/raw": None,
         "edge: send edge/thermal/raw": "edge: publish edge/thermal/raw",
         "hub: process edge/thermal/raw": "edge: publish edge/thermal/raw",

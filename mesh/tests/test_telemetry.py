@@ -64,6 +64,7 @@ async def test_one_trace_goes_from_the_edge_over_the_hub_and_back(mesh: LocalMes
             sink,
             "edge publish edge/thermal/raw",
             "edge send edge/thermal/raw",
+            "nats forward edge/thermal/raw",
             "hub process edge/thermal/raw",
             "hub pipe hub/thermal/mean",
             "hub send hub/thermal/mean",
@@ -78,6 +79,7 @@ async def test_one_trace_goes_from_the_edge_over_the_hub_and_back(mesh: LocalMes
     assert published.parent == ""
     assert published.span == event_span(event.id).hex()
     assert sent.parent == published.span
+    assert spans["nats forward edge/thermal/raw"].parent == sent.span
     assert processed.parent == published.span
     assert step.parent == processed.span
     assert spans["hub send hub/thermal/mean"].parent == step.span

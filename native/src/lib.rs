@@ -114,7 +114,8 @@ mod _native {
     use crate::sealing::{EventFrame, RouteSeal, SectionKey, SigningKey, VerifyingKey};
     #[pymodule_export]
     use crate::spans::{
-        event_span, trace_bridge, trace_counts, trace_ignored, trace_start, trace_stop, trace_take,
+        event_span, trace_bridge, trace_bridging, trace_counts, trace_ignored, trace_start,
+        trace_stop, trace_take,
     };
     #[pymodule_export]
     use crate::stores::{EventLogBase, KeyspaceBase, derive_all, pack_event, restore};

@@ -59,9 +59,28 @@ pub(crate) fn trace_take<'py>(
     graph: &Bound<'py, GraphBase>,
     max: usize,
 ) -> PyResult<Vec<Bound<'py, PyTuple>>> {
-    let base = graph.get();
-    let now = base.clock.now(graph.py())?;
-    let mut taken = base.state().engine.tracer.take(max);
+    wall_rows(graph, || graph.get().state().engine.tracer.take(max))
+}
+
+/// Return copies of up to `max` records of a batch that is about to be sent.
+#[pyfunction]
+pub(crate) fn trace_bridging<'py>(
+    graph: &Bound<'py, GraphBase>,
+    batch: &Bound<'_, Batch>,
+    max: usize,
+) -> PyResult<Vec<Bound<'py, PyTuple>>> {
+    wall_rows(graph, || {
+        batch.get().spans().iter().take(max).cloned().collect()
+    })
+}
+
+/// Return the rows of the records from `take`. It is not called if the clock fails.
+fn wall_rows<'py>(
+    graph: &Bound<'py, GraphBase>,
+    take: impl FnOnce() -> Vec<SpanRecord>,
+) -> PyResult<Vec<Bound<'py, PyTuple>>> {
+    let now = graph.get().clock.now(graph.py())?;
+    let mut taken = take();
     for record in &mut taken {
         // Use the wall clock, so that spans of several machines can be put in order.
         record.start += now.wall - now.steady;

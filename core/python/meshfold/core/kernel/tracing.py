@@ -99,6 +99,10 @@ class Tracing:
         """Return how many trace contexts from outside were invalid. Their events were accepted, in new traces."""
         return _native.trace_ignored(self._graph)
 
+    def bridging(self, batch: Batch, limit: int) -> list[SpanRecord]:
+        """Return up to `limit` of the records that `bridged` will complete for a batch."""
+        return [SpanRecord(*row) for row in _native.trace_bridging(self._graph, batch, limit)]
+
     def bridged(self, batch: Batch, error: str | None = None) -> None:
         """Record that the sampled events of a batch were sent to the broker, or the error."""
         _native.trace_bridge(self._graph, batch, error)

@@ -221,8 +221,10 @@ class OutgoingBridge(Bridge):
             return
         try:
             frames, metadata = self._sealed(batch, stamp)
+            headers = self._runtime.recorder.hops.headers(batch) if batch.sampled else None
             for frame in frames:
-                self._publish(self._whole_subject, frame.whole(), batch.last_seq, stamp)
+                self._publish(self._whole_subject, frame.whole(), batch.last_seq, stamp, headers)
+                headers = None
             if self._sends_metadata():
                 self._publish(self._meta_subject, metadata().meta_only(), batch.last_seq, stamp)
             self._frames += len(frames)
@@ -235,8 +237,10 @@ class OutgoingBridge(Bridge):
         if batch.sampled:
             self._tracing.bridged(batch, error)
 
-    def _publish(self, subject: str, data: bytes, last_seq: int, stamp: int) -> None:
-        self._transport.send(subject, data)
+    def _publish(
+        self, subject: str, data: bytes, last_seq: int, stamp: int, headers: dict[str, str] | None = None
+    ) -> None:
+        self._transport.send(subject, data, headers=headers)
         self._sent.add(SentFrame(subject, data, last_seq, stamp >> 16))
 
     def metadata_requested(self) -> None:

@@ -147,6 +147,8 @@ class Session:
             runtime.audit.note(runtime.name, "start", "", True, f"life {runtime.graph.incarnation.hex()}")
         runtime.recorder.start()
         await self._connect(wait_s)
+        if runtime.recorder.settings.endpoint is not None:
+            await runtime.recorder.hops.start(runtime.transport, runtime.subjects.inbox(runtime.identity.tag))
         await self._voter_role.open()
         await self.policy_sync.voter_list.start()
         if not runtime.quiet:

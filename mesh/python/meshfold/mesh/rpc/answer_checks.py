@@ -104,7 +104,7 @@ class _Why(TypedDict):
 class _Span(TypedDict):
     service: str
     name: str
-    kind: Literal["PRODUCER", "INTERNAL", "CLIENT", "CONSUMER"]
+    kind: Literal["PRODUCER", "INTERNAL", "CLIENT", "SERVER", "CONSUMER"]
     span_id: str
     parent: str | None
     links: list[dict[str, str]]

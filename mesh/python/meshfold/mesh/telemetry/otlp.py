@@ -10,6 +10,7 @@ import importlib
 import logging
 import socket
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Any, Protocol
 
 from meshfold.core import SpanRecord
@@ -109,6 +110,7 @@ class SpanFactory:
         except ImportError as error:
             raise _missing(error) from error
         self._extra = extra
+        self._namespace = namespace
         attributes: dict[str, Value] = {
             "service.namespace": namespace,
             "service.instance.id": node,
@@ -126,6 +128,7 @@ class SpanFactory:
         return [self._build(record) for record in records]
 
     def _builder(self) -> Callable[[SpanRecord], Any]:
+        from opentelemetry.sdk.resources import Resource
         from opentelemetry.sdk.trace import ReadableSpan
         from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 
@@ -135,6 +138,12 @@ class SpanFactory:
         def context(trace: bytes, span: bytes, *, remote: bool) -> SpanContext:
             return SpanContext(int.from_bytes(trace), int.from_bytes(span), remote, sampled)
 
+        @lru_cache
+        def of_server(name: str) -> Resource:
+            return Resource(
+                {"service.namespace": self._namespace, "service.name": "nats", "service.instance.id": name}
+            )
+
         def build(record: SpanRecord) -> ReadableSpan:
             seen = describe(record, self._extra)
             remote = record.kind == "process"
@@ -142,7 +151,7 @@ class SpanFactory:
                 seen.name,
                 context=context(record.trace, record.span, remote=False),
                 parent=None if record.parent is None else context(record.trace, record.parent, remote=remote),
-                resource=self._resource,
+                resource=self._resource if seen.server is None else of_server(seen.server),
                 attributes=seen.attributes,
                 links=[Link(context(trace, span, remote=False)) for trace, span in record.links],
                 kind=kinds[seen.kind],

@@ -17,6 +17,7 @@ from itertools import islice
 from typing import Final
 
 from meshfold.core import Graph, SpanRecord, Tracing
+from meshfold.mesh.telemetry.broker_hops import BrokerHops
 from meshfold.mesh.telemetry.otlp import Exporter, SpanFactory, otlp_exporter
 from meshfold.mesh.telemetry.settings import TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes
@@ -36,8 +37,8 @@ DENIALS_PER_S: Final = 20
 #: How long `close` waits for the last export, and then for its cancellation.
 FLUSH_S: Final = 3.0
 GIVE_UP_S: Final = 2.0
-#: Maximum number of refusals waiting for the thread.
-DENIALS_MAX: Final = 256
+#: Maximum number of records of refusals and broker hops waiting for the thread.
+ADDED_MAX: Final = 1024
 
 
 class Recorder:
@@ -61,12 +62,13 @@ class Recorder:
         self._make_exporter = exporter
         self._now_ns = now_ns
         self._tracing = Tracing(graph)
+        self.hops = BrokerHops(self._tracing, self._add)
         #: of further graphs, and the (recorded, dropped) of those that have ended
         self._others: list[Tracing] = []
         self._ended = (0, 0)
         self._kept: deque[SpanRecord] = deque(maxlen=KEPT_RECORDS)
         self._waiting: deque[SpanRecord] = deque()
-        self._denials: deque[SpanRecord] = deque()
+        self._added: deque[SpanRecord] = deque()
         self._denial_second = (0, 0)
         self._lock = threading.Lock()
         self._wake = threading.Event()
@@ -74,7 +76,7 @@ class Recorder:
         self._thread: threading.Thread | None = None
         self._exporter: Exporter | None = None
         self._factory: SpanFactory | None = None
-        self._exported = self._failed = self._denials_dropped = 0
+        self._exported = self._failed = self._added_count = self._added_dropped = 0
 
     @property
     def settings(self) -> TelemetrySettings:
@@ -151,7 +153,7 @@ class Recorder:
             records = self._tracing.take(min(room, TAKE_RECORDS)) if room > 0 else []
             for tracing in self._others:
                 records += tracing.take(max(0, min(room - len(records), TAKE_RECORDS)))
-            records += (self._denials.popleft() for _ in range(min(len(self._denials), room)))
+            records += (self._added.popleft() for _ in range(min(len(self._added), room)))
             self._kept.extend(records)
             self._waiting.extend(records)
             return bool(self._waiting)
@@ -185,7 +187,7 @@ class Recorder:
             second, count = now // 1_000_000_000, 0
         self._denial_second = second, count + 1
         if count >= DENIALS_PER_S:
-            self._denials_dropped += 1
+            self._added_dropped += 1
             return
         record = SpanRecord(
             kind=kind,
@@ -205,11 +207,16 @@ class Recorder:
             end=now,
             error=error,
         )
+        self._add(record)
+
+    def _add(self, record: SpanRecord) -> None:
+        """Add a record that the engine did not make."""
         with self._lock:
-            if len(self._denials) >= DENIALS_MAX:
-                self._denials.popleft()
-                self._denials_dropped += 1
-            self._denials.append(record)
+            if len(self._added) >= ADDED_MAX:
+                self._added.popleft()
+                self._added_dropped += 1
+            self._added.append(record)
+            self._added_count += 1
 
     def kept(self) -> list[SpanRecord]:
         """Return the kept records, oldest first, including those still in the ring buffer."""
@@ -224,15 +231,15 @@ class Recorder:
         return {one.route: one.trace.hex() for one in reversed(recent) if one.event}
 
     def counters(self) -> dict[str, int]:
-        """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and `dropped` (buffer full)."""
+        """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and `dropped` (buffer full, or a bad report)."""
         with self._lock:
             counts = [self._ended, *(one.counts() for one in (self._tracing, *self._others))]
         recorded, dropped = (sum(column) for column in zip(*counts, strict=True))
         return {
-            "recorded": recorded,
+            "recorded": recorded + self._added_count,
             "exported": self._exported,
             "failed": self._failed,
-            "dropped": dropped + self._denials_dropped,
+            "dropped": dropped + self._added_dropped + self.hops.ignored,
         }
 
     def close(self) -> None:

@@ -5,6 +5,7 @@
 | publish | `publish ROUTE` | PRODUCER | the causing event's span here; none at a root |
 | operator | `OPERATOR ROUTE` | INTERNAL | the same |
 | bridge | `send ROUTE` | CLIENT | the event's span here |
+| broker | `forward ROUTE` | SERVER | the `send` span, or that of the server before |
 | process | `process ROUTE` | CONSUMER | the event's span where it was made |
 | denied | `deny ACTION` | INTERNAL, error | none |
 | rejected | `reject frame` | INTERNAL, error | none |
@@ -53,6 +54,8 @@ class SpanView:
     kind: str
     attributes: dict[str, Value]
     error: str | None
+    #: the NATS server that reported the span; None for a span of this node
+    server: str | None = None
 
 
 def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
@@ -65,6 +68,8 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
     kind, name = "INTERNAL", f"{_operator(record)} {record.route}"
     if record.kind in ("denied", "rejected"):
         return _refusal(record)
+    if record.kind == "broker":
+        return SpanView(f"forward {record.route}", "SERVER", attributes, record.error, record.operator)
     if record.kind in _KINDS:
         kind, operation, operation_type = _KINDS[record.kind]
         name = f"{operation} {record.route}"

@@ -41,7 +41,7 @@ def trace_document(
         seen = describe(record, extra)
         spans.append(
             {
-                "service": service,
+                "service": service if seen.server is None else "nats",
                 "name": seen.name,
                 "kind": seen.kind,
                 "span_id": record.span.hex(),
@@ -62,6 +62,6 @@ def merge(trace_id: str | None, documents: Iterable[dict[str, Any]]) -> dict[str
     """Merge the spans that several nodes have of a trace."""
     spans = [span for document in documents for span in document["spans"]]
     # The kind decides between equal times, so that a cause comes before its effect.
-    order = {"PRODUCER": 0, "INTERNAL": 0, "CLIENT": 1, "CONSUMER": 2}
+    order = {"PRODUCER": 0, "INTERNAL": 0, "CLIENT": 1, "SERVER": 2, "CONSUMER": 3}
     spans.sort(key=lambda span: (span["start_ns"], order[span["kind"]], span["service"]))
     return {"trace_id": trace_id, "spans": spans}
