@@ -146,6 +146,27 @@ async def test_the_control_log_goes_on_whatever_the_clocks_of_its_voters_say(
         await voters.stop(*list(voters.nodes))
 
 
+async def test_members_are_found_while_the_leading_voter_has_a_wrong_clock(
+    three: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    voters = Voters(three)
+    start_with(monkeypatch, ())
+    await voters.start(*NAMES)
+    try:
+        await voters.lead(NAMES[0])
+        leader = voters.nodes[NAMES[0]]
+        async with three.node("edge") as edge:
+            set_clock(leader, 3600)
+            await until(lambda: not leader.session.runtime.directory.present())
+            await until(lambda: bool(leader.session.clock_check.problem()))
+            # Without heartbeats, this node does not notice that the leader is silent.
+            async with Node("edge", three.context, quiet=True) as asker:
+                await asker.control_log.get("app/edge/led")
+                assert edge.name in [one.name for one in (await asker.session.discovery.everyone()).living]
+    finally:
+        await voters.stop(*list(voters.nodes))
+
+
 async def test_a_node_whose_clock_is_off_is_told_so_with_the_offset_and_that_it_is_right_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -181,11 +181,20 @@ class Discovery:
             self._receiver.apply(identity, bytes.fromhex(answer["incarnation"]), heartbeat)
 
     async def _ask_any(self, command: str, args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
-        """The answer of the first voter that has one. Each voter receives all heartbeats."""
-        for _ in self._runtime.voters[1:]:
-            with contextlib.suppress(TransportTimeout, TransportClosed):
-                return await self._voter_client.ask_once(command, args, timeout_s)
-        return await self._voter_client.ask_once(command, args, timeout_s)
+        """The answer of the first voter whose clock is right, or else of any. Each voter receives all heartbeats."""
+        answer = None
+        for left in reversed(range(len(self._runtime.voters))):
+            try:
+                answer = await self._voter_client.ask_once(command, args, timeout_s)
+            except (TransportTimeout, TransportClosed):
+                if answer is None and not left:
+                    raise
+                continue
+            if not answer.get("wrong_clock"):
+                break
+            self._voter_client.skip()
+        assert answer is not None
+        return answer
 
     async def _ask_alive(self, args: dict[str, Any]) -> dict[str, Any]:
         return await self._ask_any("alive", args, ALIVE_S)

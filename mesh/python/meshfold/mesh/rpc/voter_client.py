@@ -73,6 +73,10 @@ class VoterClient:
                 break
         return self._voters[self._current % count]
 
+    def skip(self) -> None:
+        """Send the next query to another voter."""
+        self._current += 1
+
     async def _ask_one(
         self, voter: Identity, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
     ) -> dict[str, Any]:

@@ -7,13 +7,14 @@ Counters, other grants and other uses are shown to nobody.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import product
 from typing import Any, Final
 
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.rpc.responder import Handler, Responder
 from meshfold.mesh.runtime.authorization import grants_about, require_action
 from meshfold.mesh.runtime.directory import HEARTBEAT_S
 from meshfold.mesh.runtime.route_claims import USES, RouteUse, parse_address
@@ -45,8 +46,12 @@ class ContactHandlers:
         self._members = members
         self._clock_check = clock_check
         self._warm_ms = runtime.clock.mono_ms() + int(WARM_UP_S * 1000)
-        responder.answers("contacts", self.contacts)
-        responder.answers("alive", self.alive)
+        responder.answers("contacts", partial(self._marked, self.contacts))
+        responder.answers("alive", partial(self._marked, self.alive))
+
+    async def _marked(self, handler: Handler, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Add to an answer whether our clock is wrong. Then we may refuse all heartbeats, and another voter knows more."""
+        return await handler(sender, args) | {"wrong_clock": bool(self._clock_check.problem())}
 
     def _living(self) -> list[Identity]:
         """Every living node, this one first."""
