@@ -257,10 +257,10 @@ def test_a_strided_array_travels_in_c_order() -> None:
     assert same(SCAN.decode(SCAN.encode(wide[:3, :2].T)), np.ascontiguousarray(wide[:3, :2].T))
 
 
-def test_importing_the_graph_imports_no_optional_library() -> None:
+def test_importing_the_graph_imports_no_library_and_no_unused_feature() -> None:
     code = (
-        "import sys, meshfold.core; "
-        "print(sorted({'numpy','pyarrow','pydantic','google.protobuf'} & sys.modules.keys()))"
+        "import sys, meshfold.core; meshfold.core.Graph(); "
+        "print(sorted({'numpy','pyarrow','pydantic','google.protobuf','msgspec','meshfold.core.writes'} & sys.modules.keys()))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"

@@ -11,6 +11,9 @@ Start with `Graph`, `route` and `Schema`. This package does not import the secur
 212.0
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from meshfold._native import (
     EdgeCounters,
     EdgeInfo,
@@ -36,32 +39,21 @@ from meshfold.core.errors import (
     WiringError,
     WouldBlock,
 )
-from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
 from meshfold.core.graph import Graph
 from meshfold.core.kernel.columns import Columns
 from meshfold.core.kernel.determinism import LogClock, Transcript, record, rerun, transcript_of
 from meshfold.core.kernel.edge import Edge, Subscription
-from meshfold.core.kernel.ephemeral import Ephemeral
 from meshfold.core.kernel.kernel import SeqRange
 from meshfold.core.kernel.part import Part
 from meshfold.core.kernel.replay import Replayed
 from meshfold.core.kernel.stream import Stream
-from meshfold.core.kernel.taint_bounds import TaintBound
-from meshfold.core.kernel.tracing import SpanRecord, Tracing, event_span
-from meshfold.core.links.inlet import Inlet, InletReceipt
-from meshfold.core.links.link import Link, LinkCapabilities
-from meshfold.core.links.tap import Tap
-from meshfold.core.middleware import Layer, Middleware
 from meshfold.core.model.address import Address, escape_token, unescape_token
 from meshfold.core.model.clocks import ManualClock, SystemClock
 from meshfold.core.model.event import Event, event_document
 from meshfold.core.model.ids import event_id, parse_event_id
-from meshfold.core.model.lineage import Lineage, ParentRange
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action, Overflow, Taint
 from meshfold.core.model.route import Route, route
-from meshfold.core.model.scope import RouteScope, logical_routes
-from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
 from meshfold.core.operators.expressions import (
     Aggregate,
     Expr,
@@ -89,9 +81,22 @@ from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.operators.stage import Port, Stage
 from meshfold.core.operators.value_stream import ValueStream
 from meshfold.core.schema import Schema
-from meshfold.core.shapes.join_plan import JoinExplanation, JoinInput, JoinPlan
-from meshfold.core.view import GraphView
-from meshfold.core.writes.binding import WriteBinding
+
+if TYPE_CHECKING:
+    from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
+    from meshfold.core.kernel.ephemeral import Ephemeral
+    from meshfold.core.kernel.taint_bounds import TaintBound
+    from meshfold.core.kernel.tracing import SpanRecord, Tracing, event_span
+    from meshfold.core.links.inlet import Inlet, InletReceipt
+    from meshfold.core.links.link import Link, LinkCapabilities
+    from meshfold.core.links.tap import Tap
+    from meshfold.core.middleware import Layer, Middleware
+    from meshfold.core.model.lineage import Lineage, ParentRange
+    from meshfold.core.model.scope import RouteScope, logical_routes
+    from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
+    from meshfold.core.shapes.join_plan import JoinExplanation, JoinInput, JoinPlan
+    from meshfold.core.view import GraphView
+    from meshfold.core.writes.binding import WriteBinding
 
 __all__ = (
     "Access",
@@ -197,3 +202,32 @@ __all__ = (
     "unescape_token",
     "value",
 )
+
+#: The names that are imported on first use, by module.
+_LAZY = {
+    "flow.mailbox": ("Mailbox", "MailboxDescriptor"),
+    "kernel.ephemeral": ("Ephemeral",),
+    "kernel.taint_bounds": ("TaintBound",),
+    "kernel.tracing": ("SpanRecord", "Tracing", "event_span"),
+    "links.inlet": ("Inlet", "InletReceipt"),
+    "links.link": ("Link", "LinkCapabilities"),
+    "links.tap": ("Tap",),
+    "middleware": ("Layer", "Middleware"),
+    "model.lineage": ("Lineage", "ParentRange"),
+    "model.scope": ("RouteScope", "logical_routes"),
+    "operators.checkpoint": ("restore_checkpoint", "save_checkpoint"),
+    "shapes.join_plan": ("JoinExplanation", "JoinInput", "JoinPlan"),
+    "view": ("GraphView",),
+    "writes.binding": ("WriteBinding",),
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        for module, names in _LAZY.items():
+            if name in names:
+                return globals().setdefault(name, getattr(import_module(f"{__name__}.{module}"), name))
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return list(__all__)

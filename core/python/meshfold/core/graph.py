@@ -2,7 +2,7 @@
 
 `Kernel` delivers the events. `Graph` adds operators, connections and mailboxes, and one attribute for each further feature:
 `flow`, `shapes`, `writes`, `payloads`, `access`, `links`. Modules of these features take a `Kernel` and do not import
-`Graph`.
+`Graph`. They are imported on first use.
 """
 
 from __future__ import annotations
@@ -16,37 +16,34 @@ from meshfold._native import OperatorInfo, find_event, now_ns, operators, wall_n
 from meshfold.core.access.access import Access
 from meshfold.core.access.sight import OwnerSight, PrincipalSight
 from meshfold.core.errors import WiringError
-from meshfold.core.features import Features
-from meshfold.core.flow.connections import connect
-from meshfold.core.flow.flow import Flow
-from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor, install_mailbox
 from meshfold.core.flow.settings import FlowSettings
 from meshfold.core.kernel.kernel import Kernel
 from meshfold.core.kernel.part import Part
-from meshfold.core.links.links import Links
 from meshfold.core.model.ids import parse_event_id
-from meshfold.core.model.lineage import Lineage, ParentRange
-from meshfold.core.operators import elements
 from meshfold.core.operators.pipeline import Pipeline
-from meshfold.core.payloads.payloads import Payloads, PayloadState
-from meshfold.core.shapes.join_plan import Joins
-from meshfold.core.shapes.shapes import Shapes
-from meshfold.core.writes.writes import Writes, WriteState
 
 if TYPE_CHECKING:
     from meshfold.core.access.access import Principal
     from meshfold.core.access.sight import Sight
+    from meshfold.core.features import Features
+    from meshfold.core.flow.flow import Flow
+    from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
     from meshfold.core.kernel.edge import Edge
     from meshfold.core.links.link import Link
+    from meshfold.core.links.links import Links
     from meshfold.core.manifest import Manifest, Plan
+    from meshfold.core.model.lineage import Lineage
     from meshfold.core.model.policy import FlowPolicy
     from meshfold.core.model.route import Route
     from meshfold.core.operators.expressions import Expr
     from meshfold.core.operators.operator import Operator
+    from meshfold.core.payloads.payloads import Payloads
     from meshfold.core.ports import Clock
     from meshfold.core.query import Answer, Command, QueryService, RouteAudit
     from meshfold.core.schema import Schema
+    from meshfold.core.shapes.shapes import Shapes
     from meshfold.core.view import GraphView
+    from meshfold.core.writes.writes import Writes
 
 __all__ = ("Graph",)
 
@@ -81,10 +78,8 @@ class Graph(Kernel):
 
     _access: Access
     _settings: FlowSettings
-    _writes: WriteState
     _links: dict[str, Link]
-    _payloads: PayloadState
-    _joins: Joins
+    _states: dict[type, Any]
 
     def __new__(
         cls,
@@ -100,8 +95,7 @@ class Graph(Kernel):
         )
         # The graph holds the state of its features. The feature objects are made on access: they refer to the graph, and
         # storing them would make a reference cycle.
-        self._settings, self._writes, self._joins = FlowSettings(), WriteState(), Joins()
-        self._links, self._payloads = {}, PayloadState()
+        self._settings, self._links, self._states = FlowSettings(), {}, {}
         held: weakref.ref[Graph] = weakref.ref(self)
         self._access = Access(partial(_read, held, now_ns), partial(_read, held, wall_ns))
         return self
@@ -111,22 +105,31 @@ class Graph(Kernel):
     @property
     def flow(self) -> Flow:
         """Flow policies, credit, retention and limits of routes and edges."""
+        from meshfold.core.flow.flow import Flow
+
         return Flow(self, self._settings)
 
     @property
     def shapes(self) -> Shapes:
         """Broadcast, scatter, merge and replicate events of several routes; plan joins."""
-        return Shapes(self, self._settings, self._joins)
+        from meshfold.core.shapes.join_plan import Joins
+        from meshfold.core.shapes.shapes import Shapes
+
+        return Shapes(self, self._settings, self._state_of(Joins))
 
     @property
     def writes(self) -> Writes:
         """Write bindings of devices, guarded writes and control loops."""
-        return Writes(self, self._writes)
+        from meshfold.core.writes.writes import Writes, WriteState
+
+        return Writes(self, self._state_of(WriteState))
 
     @property
     def payloads(self) -> Payloads:
         """Lazy payloads: fetched when a reader opens them."""
-        return Payloads(self, self._payloads)
+        from meshfold.core.payloads.payloads import Payloads, PayloadState
+
+        return Payloads(self, self._state_of(PayloadState))
 
     @property
     def access(self) -> Access:
@@ -136,6 +139,8 @@ class Graph(Kernel):
     @property
     def links(self) -> Links:
         """Links, taps and inlets: how events leave this graph and enter it."""
+        from meshfold.core.links.links import Links
+
         return Links(self, self._links)
 
     # Routes from routes
@@ -172,6 +177,8 @@ class Graph(Kernel):
         :raises WiringError: if the connection would close a cycle without a mailbox or epoch step, or a mailbox takes no
             further consumer
         """
+        from meshfold.core.flow.connections import connect
+
         return connect(self, self._settings, source, sink, flow)
 
     def window(self, source: Route[T], size: int | None = None, **options: Any) -> Pipeline[Any]:
@@ -271,6 +278,8 @@ class Graph(Kernel):
         :raises WiringError: with both or neither of `demand` and `immediate`; for an unknown overflow rule; for a capacity
             outside 1 to 1048576; if it would close a cycle
         """
+        from meshfold.core.operators import elements
+
         return elements.capacitor(
             self,
             source,
@@ -317,6 +326,8 @@ class Graph(Kernel):
         :raises SchemaMismatch: if the schemas of `source` and `sink` differ
         :raises WiringError: for an unknown `repeat`, or if it would close a cycle
         """
+        from meshfold.core.operators import elements
+
         return elements.resistor(
             self,
             source,
@@ -357,6 +368,8 @@ class Graph(Kernel):
         :raises WiringError: for an unknown `progress`, or if `after` is not above 0
         :raises EncodeError: if the pulse does not fit the schema of `output`
         """
+        from meshfold.core.operators import elements
+
         return elements.watchdog(
             self,
             reset_by,
@@ -391,6 +404,8 @@ class Graph(Kernel):
         :raises WiringError: if a mailbox of that name is installed, or the settings contradict each other
         :raises StoreUnavailable: if its directory cannot be used
         """
+        from meshfold.core.flow.mailbox import install_mailbox
+
         return install_mailbox(self, name, descriptor, schema, poison)
 
     def part(self, name: str) -> Part:
@@ -431,6 +446,8 @@ class Graph(Kernel):
 
         :raises WiringError: if `event_id` is not an event id
         """
+        from meshfold.core.model.lineage import Lineage, ParentRange
+
         event = find_event(self, *parse_event_id(event_id))
         if event is None:
             return None
@@ -586,8 +603,16 @@ class Graph(Kernel):
         mermaid = f"```mermaid\n{self.diagram()}```\n"
         return {"image/svg+xml": self.diagram("svg"), "text/markdown": mermaid, "text/plain": repr(self)}
 
+    def _state_of(self, kind: type[T]) -> T:
+        """Return the state of a feature. It is created on first use, once for all threads."""
+        state: T = self._states[kind] if kind in self._states else self._states.setdefault(kind, kind())
+        return state
+
     def _features(self) -> Features:
-        return Features(self, self._settings, self.writes, self.links, self._joins, self._access)
+        from meshfold.core.features import Features
+        from meshfold.core.shapes.join_plan import Joins
+
+        return Features(self, self._settings, self.writes, self.links, self._state_of(Joins), self._access)
 
 
 def _read(held: weakref.ref[Graph], clock: Callable[[Graph], int]) -> int:

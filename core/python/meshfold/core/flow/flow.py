@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from meshfold._native import EdgeInfo, declare, edges, keys_evicted, published, retain, room_for, route_of
 from meshfold.core.flow import credit
 from meshfold.core.flow.connections import policy_between
+from meshfold.core.flow.failures_route import failures_route
 from meshfold.core.flow.mailbox import installed_mailboxes, mailbox_note, remove_mailbox, snapshot_of
 from meshfold.core.kernel.edge import Edge
 from meshfold.core.kernel.ephemeral import make_ephemeral
-from meshfold.core.kernel.failures import failures_route
 from meshfold.core.kernel.taint_bounds import bound_taints, taint_bound
 
 if TYPE_CHECKING:
     from meshfold.core.flow.credit import CreditInfo, EdgeDescription, FlowSnapshot
+    from meshfold.core.flow.failures_route import Failure
     from meshfold.core.flow.mailbox import Mailbox, MailboxSnapshot
     from meshfold.core.flow.settings import FlowSettings
     from meshfold.core.kernel.ephemeral import Ephemeral
-    from meshfold.core.kernel.failures import Failure
     from meshfold.core.kernel.kernel import Kernel
     from meshfold.core.kernel.taint_bounds import TaintBound
     from meshfold.core.model.policy import FlowPolicy

@@ -27,11 +27,11 @@ from meshfold.core.model.policy import FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route, route
 from meshfold.core.schema import Schema
-from meshfold.core.stores.log import EventLog
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
     from meshfold.core.model.envelope import Envelope
+    from meshfold.core.stores.log import EventLog
 
 __all__ = (
     "Consumer",
@@ -355,7 +355,9 @@ class Mailbox(Edge, Generic[T]):
         self.ready = Wake()
         self._spill: EventLog[T] | None = None
         if descriptor.spill is not None:
-            self._spill = EventLog(descriptor.spill, self.ingress, segment_bytes=_SPILL_BYTES)
+            from meshfold.core.stores import log
+
+            self._spill = log.EventLog(descriptor.spill, self.ingress, segment_bytes=_SPILL_BYTES)
         self._base = attach_mailbox(
             graph, self.ingress, name, descriptor.policy(), self.poison, self.ready, self._spill
         )

@@ -1,63 +1,10 @@
-"""Failures of observers and operators: counted, the latest retained, and published on a debug route if requested."""
+"""Counts failures that happen outside the engine."""
 
-from __future__ import annotations
+from meshfold._native import GraphBase, note_failure
 
-import contextlib
-import weakref
-from functools import partial
-from typing import TYPE_CHECKING, Final
-
-import msgspec
-from meshfold._native import declare, failure_rows, note_failure, on_failure
-from meshfold.core.errors import MeshfoldError
-from meshfold.core.model.route import Route, route
-from meshfold.core.schema import Schema
-
-if TYPE_CHECKING:
-    from meshfold._native import GraphBase
-__all__ = ("Failure", "failures", "failures_route", "report_failure")
-
-_OWNER_BYTES_MAX: Final = 40
-
-
-class Failure(msgspec.Struct, frozen=True):
-    """One failure of an observer or operator.
-
-    :param name: the name of the observer or operator
-    :param route: the route that it read; empty for an operator
-    :param error: the type and message of the exception
-    :param number: the number of failures of the graph so far
-    """
-
-    name: str
-    route: str
-    error: str
-    number: int
-
-
-def failures(graph: GraphBase) -> tuple[int, list[tuple[str, str]]]:
-    """Return the failures of a graph; see `Kernel.failures`."""
-    return failure_rows(graph)
+__all__ = ("report_failure",)
 
 
 def report_failure(graph: GraphBase, edge: int, error: Exception) -> None:
     """Count a failure of something that runs outside the engine, such as a queued observer."""
     note_failure(graph, edge, f"{type(error).__name__}: {error}")
-
-
-def failures_route(graph: GraphBase, name: str) -> Route[Failure]:
-    """Return the debug route on which failures are published; see `Flow.failures_route`."""
-    owner = name.encode()[:_OWNER_BYTES_MAX].decode(errors="ignore") or "graph"
-    made = route(owner, "graph", "failures", schema=Schema.json(Failure), plane="debug", variant="debug")
-    declare(graph, made)
-    on_failure(graph, partial(_publish, weakref.ref(graph), made))
-    return made
-
-
-def _publish(held: weakref.ref[GraphBase], to: Route[Failure], name: str, at: str, error: str) -> None:
-    graph = held()
-    if graph is None or at == to.text:
-        return
-    # If the route has no room, the failure is still in `failures()`.
-    with contextlib.suppress(MeshfoldError):
-        graph.try_publish(to, Failure(name, at, error, failures(graph)[0]))

@@ -23,6 +23,7 @@ from meshfold._native import (
     GraphBase,
     attach_observer,
     attach_queue,
+    failure_rows,
     forked,
     known_routes,
     newest,
@@ -37,7 +38,6 @@ from meshfold.core.kernel.alarm import start_alarm
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
-from meshfold.core.kernel.failures import failures
 from meshfold.core.kernel.replay import Replayed, replay
 from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.clocks import SystemClock
@@ -291,7 +291,7 @@ class Kernel(GraphBase, Closing):
 
     def failures(self) -> tuple[int, list[tuple[str, str]]]:
         """Return the number of failures of observers and operators, and the last 256 of them as (name, error)."""
-        return failures(self)
+        return failure_rows(self)
 
     def close(self) -> None:
         """Close the graph: loops over streams end, observers and operators are not called again, and their threads end.

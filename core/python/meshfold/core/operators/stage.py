@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Self
 
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Aggregate, Expr
-from meshfold.core.operators.saved_state import load_state, save_state
 
 if TYPE_CHECKING:
     from meshfold.core.model.route import Route
@@ -103,6 +102,8 @@ class Fold(Stateful):
 
         :raises WiringError: if the state contains a value that could not be restored
         """
+        from meshfold.core.operators.saved_state import save_state
+
         try:
             return save_state(self._state, self._type)
         except TypeError as error:
@@ -117,6 +118,8 @@ class Fold(Stateful):
 
         :raises WiringError: if the bytes are not a saved state of this function; the state is unchanged
         """
+        from meshfold.core.operators.saved_state import load_state
+
         try:
             self._state = load_state(data, self._type)
         except ValueError as error:

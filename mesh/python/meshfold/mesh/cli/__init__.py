@@ -1,5 +1,6 @@
 """The command `meshfold`."""
 
+import gc
 import os
 import sys
 
@@ -21,9 +22,13 @@ def main() -> None:
     try:
         from meshfold.mesh.cli.interrupts import exit_on_interrupt
 
+        # Imports create many objects and no garbage. Without this, the collector would examine them again and again.
+        gc.disable()
         with exit_on_interrupt():
             from meshfold.mesh.cli.app import run
 
+        gc.freeze()
+        gc.enable()
         run()
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)

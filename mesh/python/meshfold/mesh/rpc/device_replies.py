@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 from base64 import b64encode
 from collections import deque
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Event, Graph, Route
-from meshfold.core.writes import Shadow
+
+if TYPE_CHECKING:
+    from meshfold.core.writes import Shadow
 
 __all__ = ("DeviceReplies",)
 
