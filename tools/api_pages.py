@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import re
@@ -15,48 +16,54 @@ import public_api
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "docs/reference/api"
-#: Packages that only Meshfold itself uses.
-INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.(?!packs$|work$|networks$))")
-#: Classes that users get from a method or an attribute, and never import.
-RETURNED = {
-    "meshfold.core": (
-        "flow.flow.Flow",
-        "shapes.shapes.Shapes",
-        "payloads.payloads.Payloads",
-        "links.links.Links",
-    ),
-    "meshfold.mesh": ("rpc.election.Election", "rpc.control_log.NodeLog", "local.LocalMesh"),
-}
+EXAMPLES_MAX = 2
 
 
 def packages() -> dict[str, dict[str, Any]]:
     """Return the public things of each package by name."""
-    found: dict[str, dict[str, Any]] = {}
-    for package, init in sorted(public_api.packages(ROOT)):
-        if public_api.exported(init) and not INTERNAL.match(package):
-            paths = (
-                f"{package}.{name}".rpartition(".")
-                for name in (*public_api.exported(init), *RETURNED.get(package, ()))
-            )
-            found[package] = {name: getattr(importlib.import_module(home), name) for home, _, name in paths}
-    return found
+    return {
+        package: {name: getattr(importlib.import_module(package), name) for name in names}
+        for package, init in sorted(public_api.packages(ROOT))
+        if (names := public_api.exported(init))
+    }
+
+
+def programs() -> Iterator[tuple[str, str]]:
+    """Yield the code that tests run, each with a reference to it: sections of the manual, then examples."""
+    for path in sorted(ROOT.glob("docs/*/*.md"), key=lambda path: (path.parent.name != "recipes", path)):
+        for part in path.read_text("utf-8").removeprefix("# ").split("\n## "):
+            title = part.partition("\n")[0]
+            anchor = "-".join(re.sub(r"[^\w\- ]", "", title.lower()).split())
+            link = f"[{title}](../../{path.parent.name}/{path.name}#{anchor})"
+            yield link, "".join(re.findall(r"```python\n(.*?)```", part, re.DOTALL))
+    for path in sorted(ROOT.glob("examples/[0-9]*/*.py")):
+        yield f"`{path.relative_to(ROOT).as_posix()}`", path.read_text("utf-8")
+
+
+def used(code: str) -> Iterator[Any]:
+    """Yield what a program imports from Meshfold and then uses."""
+    nodes = list(ast.walk(ast.parse(code)))
+    words = {node.id for node in nodes if isinstance(node, ast.Name)}
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and (home := node.module or "").startswith("meshfold."):
+            module = importlib.import_module(home)
+            yield from (getattr(module, one.name) for one in node.names if (one.asname or one.name) in words)
 
 
 @cache
-def programs() -> dict[str, set[str]]:
-    """Return the words in the code of each page and example, by a reference to it."""
-    code = {
-        f"[{path.stem}](../../{path.relative_to(ROOT / 'docs').as_posix()})": "".join(
-            re.findall(r"```python\n(.*?)```", path.read_text("utf-8"), re.DOTALL)
-        )
-        for path in sorted(ROOT.glob("docs/*/*.md"), key=lambda path: (path.parent.name != "guide", path))
-    }
-    code |= {
-        f"`{path.relative_to(ROOT).as_posix()}`": path.read_text("utf-8")
-        for path in sorted(ROOT.glob("examples/[0-9]*/*.py"))
-    }
-    imports = re.compile(r"^from meshfold\S* import (\([^)]*|.*)", re.MULTILINE)
-    return {where: set(re.findall(r"\w+", " ".join(imports.findall(text)))) for where, text in code.items()}
+def examples() -> dict[int, list[str]]:
+    """Return references to the programs that use a thing, by its `id`. Several things have the same name."""
+    found: dict[int, list[str]] = {}
+    for where, code in programs():
+        for identity in set(map(id, used(code))):
+            found.setdefault(identity, []).append(where)
+    return found
+
+
+def has_example(thing: Any) -> bool:
+    """Whether a program of the manual uses the thing, or its own docstring has an example."""
+    own = inspect.isclass(thing) or inspect.isroutine(thing)
+    return id(thing) in examples() or (own and ">>>" in (thing.__doc__ or ""))
 
 
 def prose(thing: Any) -> str:
@@ -109,8 +116,8 @@ def section(name: str, thing: Any) -> Iterator[str]:
         yield (
             "A type alias." if hasattr(thing, "__args__") else f"A constant of type `{type(thing).__name__}`."
         )
-    if used := [where for where, words in programs().items() if name in words]:
-        yield f"Example: {used[0]}."
+    if where := examples().get(id(thing)):
+        yield f"Example: {'; '.join(where[:EXAMPLES_MAX])}."
     for member_name, member in members(thing) if inspect.isclass(thing) else ():
         yield from (f"### {name}.{member_name}", signature(member_name, member), prose(member))
 

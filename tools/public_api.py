@@ -7,6 +7,7 @@ The list has one line for each name, so that a review shows every name that is a
 from __future__ import annotations
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,15 +15,18 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 LIST = Path("docs/public-api.txt")
 ROOMS = ("core", "security", "consensus", "mesh")
+#: Packages that only Meshfold itself imports from.
+INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.(?!packs$))")
 
 
 def packages(root: Path) -> Iterator[tuple[str, Path]]:
-    """Yield every package as (dotted name, path of its __init__.py)."""
+    """Yield every public package, and the module of errors, as (dotted name, path)."""
+    yield from (("meshfold.core.errors", path) for path in root.glob("core/python/meshfold/core/errors.py"))
     for room in ROOMS:
         base = root / room / "python"
         for init in sorted(base.glob(f"meshfold/{room}/**/__init__.py")):
             parts = init.parent.relative_to(base).parts
-            if not any(part.startswith("_") for part in parts):
+            if not any(part.startswith("_") for part in parts) and not INTERNAL.match(".".join(parts)):
                 yield ".".join(parts), init
 
 

@@ -1,7 +1,7 @@
 """Every Python block of the documents runs, and prints or yields what the document says.
 
 ```python blocks run; the blocks of one file share a namespace and one event loop. `await` is allowed at the top.
-An expression followed by `# -> TEXT` must have that repr.
+An expression followed by `# -> TEXT` must have that repr, and `name: Class = ...` must give an instance of that class.
 ```py blocks show a file of the repository: their first line is a comment with its path, the rest is the file.
 ```text, ```console and every other kind are for reading.
 """
@@ -20,8 +20,8 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from types import CodeType, ModuleType
-from typing import Any
+from types import CodeType, ModuleType, UnionType
+from typing import Any, get_origin, is_typeddict
 
 import pytest
 from meshfold.mesh.broker import find_server
@@ -72,10 +72,22 @@ def steps(block: Block, name: str) -> Iterator[tuple[CodeType, str | None, int]]
         else:
             assert not expected, f"{name}:{statement.lineno}: only an expression can promise a value"
             yield compile(ast.Module([statement], []), name, "exec", flags), None, statement.lineno
+        if isinstance(statement, ast.AnnAssign):
+            check = f"_fits({ast.unparse(statement.target)}, {ast.unparse(statement.annotation)})"
+            yield compile(check, name, "eval"), "True", statement.lineno
+
+
+def fits(value: object, annotation: Any) -> bool:
+    """Whether a value has a type. Of a protocol only the names are checked."""
+    kind = annotation if isinstance(annotation, UnionType) else get_origin(annotation) or annotation
+    if getattr(kind, "_is_protocol", False):
+        return all(hasattr(value, name) for name in vars(kind) if not name.startswith("_"))
+    return isinstance(value, dict if is_typeddict(kind) else kind)
 
 
 def run(content: str, name: str) -> None:
     module = ModuleType("document")
+    vars(module)["_fits"] = fits
     sys.modules[module.__name__] = module  # typing looks up the module of a class to resolve its annotations
     try:
         with asyncio.Runner() as runner:
@@ -160,6 +172,11 @@ def test_promised_value_is_compared() -> None:
     run("```python\nx = 1\n```\n```python\nx + 1  # -> 2\n```\n", "good.md")
     with pytest.raises(AssertionError, match="bad.md:2: 1, not 2"):
         run("```python\n1  # -> 2\n```\n", "bad.md")
+
+
+def test_promised_type_is_compared() -> None:
+    with pytest.raises(AssertionError, match="bad.md:2"):
+        run("```python\nx: str = 1\n```\n", "bad.md")
 
 
 def test_top_level_await_runs_in_one_loop() -> None:

@@ -23,6 +23,20 @@ def test_the_reference_has_every_public_name() -> None:
         assert not missing, "outdated: run python tools/api_pages.py"
 
 
+def test_every_public_name_has_an_example() -> None:
+    bare = [
+        f"{package}.{name}"
+        for package, things in api_pages.packages().items()
+        for name, thing in things.items()
+        if not api_pages.has_example(thing)
+    ]
+    assert not bare, "add an example to the docstring, or use the name in docs/recipes or in a guide"
+
+
+def test_an_import_alone_is_no_example() -> None:
+    assert list(api_pages.used("from meshfold.core import Graph, Schema\nGraph()  # Schema")) == [Graph]
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_every_equivalent_exists(page: Path) -> None:
     public = {
@@ -30,6 +44,7 @@ def test_every_equivalent_exists(page: Path) -> None:
     }
     known = SimpleNamespace(**public, graph=Graph())
     cells = [line.split("|")[2] for line in page.read_text("utf-8").splitlines() if line.startswith("| ")]
+    assert all("`" in cell or cell == " Meshfold " for cell in cells), "a row has no equivalent"
     names = re.findall(r"`([^`]+)`", " ".join(cells))
     assert len(names) >= 10
     attrgetter(*names)(known)

@@ -3,47 +3,45 @@
 The control log is a durable, linearizable key-value log that can be watched. `SoloLog` is the log of one voter, and `RaftLog`
 that of several. Both implement `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each leader
 a fencing token.
+
+Applications need only the names in `__all__`. The others are for `meshfold.mesh`, and may change in any version.
 """
 
-from meshfold.consensus.candidate import Candidate, Electorate, Granted, Lease
-from meshfold.consensus.commands import Command, Op
-from meshfold.consensus.elections import Elections
+from meshfold.consensus.candidate import Candidate as Candidate
+from meshfold.consensus.candidate import Electorate as Electorate
+from meshfold.consensus.candidate import Granted as Granted
+from meshfold.consensus.candidate import Lease
+from meshfold.consensus.commands import Command as Command
+from meshfold.consensus.commands import Op as Op
+from meshfold.consensus.elections import Elections as Elections
 from meshfold.consensus.fence import Fence, Sink
 from meshfold.consensus.leading import Leading
-from meshfold.consensus.lease_table import Busy, Holder, Leadership
-from meshfold.consensus.raft_log import RaftLog, Wire
+from meshfold.consensus.lease_table import Busy as Busy
+from meshfold.consensus.lease_table import Holder as Holder
+from meshfold.consensus.lease_table import Leadership
+from meshfold.consensus.raft_log import RaftLog as RaftLog
+from meshfold.consensus.raft_log import Wire as Wire
 from meshfold.consensus.solo import SoloLog
-from meshfold.consensus.timing import LAN, LEASE_S, LeaseTiming, RaftTiming, check_lease
-from meshfold.consensus.token import Token, check_name, election_address
+from meshfold.consensus.timing import LAN as LAN
+from meshfold.consensus.timing import LEASE_S as LEASE_S
+from meshfold.consensus.timing import LeaseTiming as LeaseTiming
+from meshfold.consensus.timing import RaftTiming as RaftTiming
+from meshfold.consensus.timing import check_lease as check_lease
+from meshfold.consensus.token import Token, election_address
+from meshfold.consensus.token import check_name as check_name
 from meshfold.core.errors import ConsensusError, Fenced, NoQuorum, NotLeader
 
 __all__ = (
-    "LAN",
-    "LEASE_S",
-    "Busy",
-    "Candidate",
-    "Command",
     "ConsensusError",
-    "Elections",
-    "Electorate",
     "Fence",
     "Fenced",
-    "Granted",
-    "Holder",
     "Leadership",
     "Leading",
     "Lease",
-    "LeaseTiming",
     "NoQuorum",
     "NotLeader",
-    "Op",
-    "RaftLog",
-    "RaftTiming",
     "Sink",
     "SoloLog",
     "Token",
-    "Wire",
-    "check_lease",
-    "check_name",
     "election_address",
 )

@@ -78,23 +78,29 @@ from meshfold.core.operators.expressions import (
 )
 from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
-from meshfold.core.operators.stage import Port, Stage
+from meshfold.core.operators.stage import Port as Port
+from meshfold.core.operators.stage import Stage as Stage
 from meshfold.core.operators.value_stream import ValueStream
 from meshfold.core.schema import Schema
 
 if TYPE_CHECKING:
+    from meshfold.core.flow.flow import Flow
     from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
     from meshfold.core.kernel.ephemeral import Ephemeral
     from meshfold.core.kernel.taint_bounds import TaintBound
     from meshfold.core.kernel.tracing import SpanRecord, Tracing, event_span
     from meshfold.core.links.inlet import Inlet, InletReceipt
     from meshfold.core.links.link import Link, LinkCapabilities
+    from meshfold.core.links.links import Links
     from meshfold.core.links.tap import Tap
     from meshfold.core.middleware import Layer, Middleware
     from meshfold.core.model.lineage import Lineage, ParentRange
     from meshfold.core.model.scope import RouteScope, logical_routes
     from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
+    from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
+    from meshfold.core.payloads.payloads import Payloads
     from meshfold.core.shapes.join_plan import JoinExplanation, JoinInput, JoinPlan
+    from meshfold.core.shapes.shapes import Shapes
     from meshfold.core.view import GraphView
     from meshfold.core.writes.binding import WriteBinding
 
@@ -115,6 +121,7 @@ __all__ = (
     "Ephemeral",
     "Event",
     "Expr",
+    "Flow",
     "FlowPolicy",
     "Graph",
     "GraphView",
@@ -125,9 +132,11 @@ __all__ = (
     "JoinInput",
     "JoinPlan",
     "Layer",
+    "LazyPayloadSource",
     "Lineage",
     "Link",
     "LinkCapabilities",
+    "Links",
     "LocalGrant",
     "LogClock",
     "Mailbox",
@@ -142,8 +151,9 @@ __all__ = (
     "ParentRange",
     "Part",
     "PayloadGone",
+    "PayloadPolicy",
+    "Payloads",
     "Pipeline",
-    "Port",
     "Principal",
     "ProducerInfo",
     "QueueFull",
@@ -153,8 +163,8 @@ __all__ = (
     "Schema",
     "SchemaMismatch",
     "SeqRange",
+    "Shapes",
     "SpanRecord",
-    "Stage",
     "StageInfo",
     "StoreDamaged",
     "Stream",
@@ -205,18 +215,23 @@ __all__ = (
 
 #: The names that are imported on first use, by module.
 _LAZY = {
+    "flow.flow": ("Flow",),
     "flow.mailbox": ("Mailbox", "MailboxDescriptor"),
     "kernel.ephemeral": ("Ephemeral",),
     "kernel.taint_bounds": ("TaintBound",),
     "kernel.tracing": ("SpanRecord", "Tracing", "event_span"),
     "links.inlet": ("Inlet", "InletReceipt"),
     "links.link": ("Link", "LinkCapabilities"),
+    "links.links": ("Links",),
     "links.tap": ("Tap",),
     "middleware": ("Layer", "Middleware"),
     "model.lineage": ("Lineage", "ParentRange"),
     "model.scope": ("RouteScope", "logical_routes"),
     "operators.checkpoint": ("restore_checkpoint", "save_checkpoint"),
+    "payloads.lazy": ("LazyPayloadSource", "PayloadPolicy"),
+    "payloads.payloads": ("Payloads",),
     "shapes.join_plan": ("JoinExplanation", "JoinInput", "JoinPlan"),
+    "shapes.shapes": ("Shapes",),
     "view": ("GraphView",),
     "writes.binding": ("WriteBinding",),
 }

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from meshfold.core.errors import ConfigError, MeshError, TooLarge, TransportClosed, TransportTimeout
     from meshfold.mesh.bridge import Bridge
     from meshfold.mesh.context import Context
+    from meshfold.mesh.local import LocalMesh
     from meshfold.mesh.node import Member, Node, WriteAnswer
     from meshfold.mesh.node.placement import NodePlacement
     from meshfold.mesh.queues.consumer import QueueConsumer
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from meshfold.mesh.queues.snapshot import QueueSnapshot
     from meshfold.mesh.queues.work_queue import WorkQueue
     from meshfold.mesh.reply import Reply
+    from meshfold.mesh.rpc.control_log import NodeLog
+    from meshfold.mesh.rpc.election import Election
     from meshfold.mesh.work.join import MeshJoinPlan
     from meshfold.mesh.work.work import TaskStatus, Work
 
@@ -28,11 +31,14 @@ __all__ = (
     "Bridge",
     "ConfigError",
     "Context",
+    "Election",
     "Job",
+    "LocalMesh",
     "Member",
     "MeshError",
     "MeshJoinPlan",
     "Node",
+    "NodeLog",
     "NodePlacement",
     "QueueConsumer",
     "QueueSnapshot",
@@ -50,12 +56,15 @@ __all__ = (
 _HOMES = {
     "Bridge": "meshfold.mesh.bridge",
     "Context": "meshfold.mesh.context",
+    "Election": "meshfold.mesh.rpc.election",
     "Job": "meshfold.mesh.queues.job",
+    "LocalMesh": "meshfold.mesh.local",
     "Member": "meshfold.mesh.node",
     "MeshJoinPlan": "meshfold.mesh.work.join",
     "Node": "meshfold.mesh.node",
     "QueueConsumer": "meshfold.mesh.queues.consumer",
     "QueueSnapshot": "meshfold.mesh.queues.snapshot",
+    "NodeLog": "meshfold.mesh.rpc.control_log",
     "NodePlacement": "meshfold.mesh.node.placement",
     "Reply": "meshfold.mesh.reply",
     "Settlement": "meshfold.mesh.queues.settlements",

@@ -1,8 +1,9 @@
 """The query plane: typed queries about a graph, called directly or sent to a route."""
 
-from meshfold.core.query.answers import ANSWERS, answer
+from meshfold.core.query.answers import ANSWERS as ANSWERS
+from meshfold.core.query.answers import answer as answer
+from meshfold.core.query.commands import COMMANDS as COMMANDS
 from meshfold.core.query.commands import (
-    COMMANDS,
     Audit,
     BufferStats,
     Catalog,
@@ -51,8 +52,6 @@ from meshfold.core.query.rows import (
 from meshfold.core.query.service import QueryService, query_routes
 
 __all__ = (
-    "ANSWERS",
-    "COMMANDS",
     "Answer",
     "Audit",
     "AuditRow",
@@ -96,7 +95,6 @@ __all__ = (
     "WatermarkRow",
     "WriterRow",
     "Writers",
-    "answer",
     "command_of",
     "query_routes",
 )

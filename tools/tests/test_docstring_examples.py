@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import doctest
 import inspect
+from functools import cache
 from typing import Any
 
+import api_pages
 import pytest
 from meshfold import core
 from meshfold.core import Graph, Schema, actors, route
@@ -45,8 +47,13 @@ def names() -> dict[str, Any]:
     return found
 
 
+@cache
 def documented() -> dict[str, object]:
-    public = {name: getattr(room, name) for room in (core, actors) for name in room.__all__}
+    public = {
+        f"{home}.{name}": thing
+        for home, things in api_pages.packages().items()
+        for name, thing in things.items()
+    }
     found: dict[str, object] = {"meshfold.core": core, "meshfold.core.actors": actors}
     found |= {name: thing for name, thing in public.items() if callable(thing)}
     for kind in filter(inspect.isclass, public.values()):
