@@ -56,3 +56,22 @@ async def test_what_a_background_task_raises_is_one_line_if_it_was_expected(
         ("ERROR", True),
     ]
     await tasks.close()
+
+
+async def test_a_caller_that_is_cancelled_leaves_no_job_behind() -> None:
+    cleaning = asyncio.Event()
+
+    async def stubborn() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cleaning.set()
+            await asyncio.Event().wait()
+
+    job = asyncio.create_task(stubborn())
+    caller = asyncio.create_task(end_jobs([job]))
+    await cleaning.wait()
+    caller.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await caller
+    assert job.done()

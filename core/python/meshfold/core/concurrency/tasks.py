@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Coroutine, Iterable
 from typing import Any, Final, TypeVar
@@ -24,15 +25,34 @@ async def end_jobs(jobs: Iterable[asyncio.Task[Any]]) -> None:
 
     A single cancellation can get lost: before Python 3.12, `asyncio.wait_for` returns its result instead if both happen at
     once, and some libraries catch CancelledError. So each task is cancelled until it has ended.
+
+    If the caller is cancelled meanwhile, it waits for the tasks for up to 2 s more, and then raises CancelledError.
     """
     running = set(jobs)
     while running:
         for job in running:
             job.cancel()
-        done, running = await asyncio.wait(running, timeout=AGAIN_S)
-        for job in done:
-            if not job.cancelled():
-                job.exception()
+        try:
+            await asyncio.wait(running, timeout=AGAIN_S)
+        except asyncio.CancelledError:
+            await _end_despite_cancellation({job for job in running if job is not asyncio.current_task()})
+            raise
+        finally:
+            for job in [job for job in running if job.done()]:
+                running.remove(job)
+                if not job.cancelled():
+                    job.exception()
+
+
+async def _end_despite_cancellation(jobs: set[asyncio.Task[Any]]) -> None:
+    """The time is limited, because one of the tasks may be waiting for the caller."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + AGAIN_S
+    for job in jobs:
+        job.cancel()
+    while loop.time() < end and not all(job.done() for job in jobs):
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.wait(jobs, timeout=end - loop.time())
 
 
 async def first_of(*works: Coroutine[Any, Any, T]) -> T:
