@@ -22,7 +22,7 @@ from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
-from meshfold.mesh.durable import Retention, outgoing
+from meshfold.mesh.durable import Retention, outgoing, writer
 from meshfold.mesh.durable.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.store import keeper
@@ -62,8 +62,9 @@ with Node.open("adder") as node:
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeper, "SETTLE_S", 0.2)
     monkeypatch.setattr(keeper, "CHECK_S", 0.5)
-    monkeypatch.setattr(outgoing, "CONFIRM_S", 0.1)
-    monkeypatch.setattr(outgoing, "IDLE_S", 0.2)
+    for module in (outgoing, writer):
+        monkeypatch.setattr(module, "CONFIRM_S", 0.1)
+        monkeypatch.setattr(module, "IDLE_S", 0.2)
 
 
 async def confirmed(bridge: Bridge) -> None:

@@ -17,6 +17,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.term import Term
+from storing import eventually, read_all, restart_server, values
 from voting import NAMES
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
@@ -168,6 +169,7 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals)
         term = vars(first.term("main"))
+        await until(lambda: term["_trimmed_seq"])
         before = term["_trimmed_seq"]
         await operator.session.voter_client.ask("key_rotate", {"route": ">"}, WAIT_S)
         await until(lambda: term["_trimmed_seq"] > before)
@@ -288,3 +290,79 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
                 await report(a, work)
         await report(a, "one", 0)
         await report(a, "four")
+
+
+@pytest.mark.slow
+async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
+        hub.share(NUMBERS, contract="at_least_once")
+        totals = collect(hub, TOTALS)
+        async with worker(mesh, "a") as a:
+            a.singleton("totals", lease=LEASE_S)(add_up)
+            for count in (1, 2):
+                hub.graph.publish(NUMBERS, count)
+                await eventually(lambda: totals and totals[-1].seq == hub.graph.flow.published(NUMBERS))
+        b.singleton("totals", lease=LEASE_S)(add_up)
+        hub.graph.publish(NUMBERS, 3)
+        await eventually(lambda: len(totals) == 3)
+        assert values(await read_all(mesh, TOTALS, name="early")) == [1, 3, 6]
+        restart_server(mesh)
+        async with worker(mesh, "a") as a:
+            a.singleton("totals", lease=LEASE_S)(add_up)
+            late = collect(a, TOTALS)
+            await eventually(lambda: sorted(values(late)) == [1, 3, 6])
+        # A reader that had them does not need their keys.
+        await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+        runtime = b.session.runtime
+        await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+        hub.graph.publish(NUMBERS, 4)
+        await eventually(lambda: len(totals) >= 4)
+        assert values(totals) == [1, 3, 6, 10]
+        assert values(await read_all(mesh, TOTALS, name="early")) == [10]
+
+
+@pytest.mark.slow
+async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.work.term.CHECK_S", 0.2)
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        with monkeypatch.context() as stuck:
+            stuck.setattr("meshfold.mesh.work.shuffle._Partition.has_room", lambda self: False)
+            work = a.partitioned("totals", route=NUMBERS, by=value, partitions=1, lease=LEASE_S)(add_up)
+            for number in (1, 2, 3):
+                hub.graph.publish(NUMBERS, number)
+                await eventually(
+                    lambda: work.tasks()[0].counters.get("read") == hub.graph.flow.published(NUMBERS)
+                )
+            restart_server(mesh)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish(NUMBERS, 4)
+        await eventually(lambda: len(totals) >= 4)
+        assert values(totals) == [1, 3, 6, 10]
+
+
+async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        a.singleton("totals", lease=LEASE_S)(add_up)
+        totals = collect(hub, TOTALS)
+        hub.graph.publish_many(NUMBERS, [1, 2])
+        await until(lambda: len(totals) == 2)
+        async with mesh.node("operator") as operator:
+            flow = await operator.audit_flow()
+        assert not flow["unexplained"] and {
+            (row["producer_name"], row["reader"], row.get("task"), row["delivered"]) for row in flow["routes"]
+        } == {("hub", "a", "totals/main", 2), ("a", "hub", None, 2)}
+        catalog = {row["route"]: row["direction"] for row in (await hub.query("catalog", node="a"))["routes"]}
+        assert (catalog[NUMBERS.text], catalog[TOTALS.text]) == ("read", "share")
+        assert (await hub.query("latest", node="a", route=TOTALS.text))["event"]["id"] == totals[1].id
+        assert (await hub.query("describe", node="a", task="totals/main", route=TOTALS.text))["rows"]
+        assert (await a.why(totals[1].id))["causes"][0]["node"] == "hub"
+        assert [row["work"] for row in (await a.query("status", node="a"))["work"]] == ["totals"]
+        with pytest.raises(WiringError, match="does not run"):
+            await hub.query("describe", node="a", task="other/main", route=TOTALS.text)
+        for node, r in ((hub, NUMBERS), (a, TOTALS)):
+            (outbox,) = node.session.metrics.document()["outboxes"]
+            assert outbox["route"] == r.text and 0 < outbox["outbox_bytes"] < outbox["outbox_limit_bytes"]

@@ -46,6 +46,9 @@ def query(
     node: Annotated[str | None, typer.Option("--node", help="ask this node; default: all")] = None,
     limit: Annotated[int, typer.Option("--limit", help="rows of one page", min=1, max=1000)] = 100,
     after: Annotated[str, typer.Option("--after", help="`next` of the page before, of one node")] = "",
+    task: Annotated[
+        str | None, typer.Option("--task", help="ask the graph of this WORK/TASK on the node")
+    ] = None,
 ) -> None:
     """Ask any query of the query plane by its name; exit code 1 if a node did not answer.
 
@@ -56,6 +59,10 @@ def query(
     checked = command_of(command, asked)
     if after and node is None:
         raise WiringError("a query to all nodes has no next page", fix="name one with --node", item="after")
+    if task is not None:
+        if node is None:
+            raise WiringError("a task runs on one node", fix="name it with --node", item="task")
+        asked["task"] = task
     paging = {"limit": limit, "after": after} if command not in ("catalog", "latest", "trace") else {}
 
     async def work(member: Any) -> dict[str, Any]:

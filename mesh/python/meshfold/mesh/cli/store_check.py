@@ -75,11 +75,14 @@ def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[st
         fixes += ["set sync_interval to 1s or always"] if sync_s > SYNC_S_MAX else []
     else:
         parts.append(
-            "sync_interval is unknown without --monitor: with the default, a power failure loses up to 2 minutes"
+            "strict and sync_interval are unknown without --monitor: by default, a power failure loses up to 2 minutes"
         )
     if tuple(map(int, re.findall(r"\d+", str(server.get("version")))[:3])) < VERSION_MIN:
         parts.append(f"version {server.get('version')} may lose events after an error of the disk")
         fixes.append(f"use nats-server {'.'.join(map(str, VERSION_MIN))} or newer")
+    if config and not config.get("strict"):
+        parts.append("strict is false: the owner of any route can purge the whole store")
+        fixes.append("remove `strict: false` from the server's jetstream block")
     if store["losses"]:
         parts.append(f"losses of data so far: {store['losses']}")
     return "; ".join(parts), "; ".join(fixes) if store["routes"] else ""

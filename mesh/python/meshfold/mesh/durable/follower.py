@@ -17,7 +17,7 @@ from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.schema import rewrite_payloads
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, unpack
 from meshfold.mesh.durable.entry_reader import Delivery, EntryReader
-from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.position import TIMES, Position
 from meshfold.mesh.durable.proofs import Proofs
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
@@ -234,6 +234,8 @@ class Follower:
             has_events = header.schema_id != SNAPSHOT_SCHEMA
             if has_events and self.position.has(source, *numbers):
                 return None
+            if self._had_later_frame(route, header):
+                return None
             if self._key_is_gone(route, header, attempts):
                 if has_events:
                     self.position.touch(source).add(*numbers)
@@ -241,6 +243,10 @@ class Follower:
                 return None
             self._policy_sync.request_keys()
             await asyncio.sleep(KEY_POLL_S)
+
+    def _had_later_frame(self, route: Route[Any], header: Header) -> bool:
+        """Whether this is an output of work that was stored again. Its origin is sealed, so its time has to tell."""
+        return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
     def _key_is_gone(self, route: Route[Any], header: Header, attempts: int) -> bool:
         """Whether the epoch of a frame was shredded, or never existed.
@@ -299,6 +305,9 @@ class Follower:
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
             return StoredBatch(*fields)
+        if origin is not None:
+            times = self.position.touch(route.addr.tag + TIMES + sender)
+            times.add(min(times.last or header.hlc, header.hlc), header.hlc)
         seen = self.position.touch(route.addr.tag + b"".join(ids))
         known, highest, previous_seq = seen.leading(first, last), seen.last, seen.entry_seq
         self.duplicates += known

@@ -6,7 +6,7 @@ import asyncio
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from meshfold._native import forget_producer
@@ -14,7 +14,7 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.bridge.base import Bridge
-from meshfold.mesh.bridge.rate import RateMeter
+from meshfold.mesh.durable.accounts import Accounts
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.options import ReadOptions
 from meshfold.mesh.durable.source import Source
@@ -22,23 +22,8 @@ from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("DurableRead",)
 
-#: Incarnations that the inlet tracks and that have a row of their own. A route's history can have any number.
-INCARNATIONS_MAX: Final = 128
 #: Seconds before a reader that was refused tries again.
 REFUSED_S: Final = 2.0
-
-
-@dataclass(slots=True)
-class _Account:
-    """The events of one incarnation. `offered` comes from the event numbers, `delivered` from the inlet."""
-
-    offered: int = 0
-    delivered: int = 0
-    pending: int = 0
-    dropped: Counter[str] = field(default_factory=Counter[str])
-    #: the last number that the inlet got, and the highest
-    last_seq: int = -1
-    highest_seq: int = 0
 
 
 class DurableRead(Bridge):
@@ -55,10 +40,12 @@ class DurableRead(Bridge):
         # Only the node's loop delivers, so that a cut knows how far a batch has come.
         self._inlet.on_room = self._on_credit
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
-        self._accounts: dict[tuple[bytes, bytes], _Account] = {}
+        self._accounts = Accounts(
+            route.text, runtime.clock.mono_ns(), partial(forget_producer, runtime.graph, route)
+        )
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
-        self.rate = RateMeter(runtime.clock.mono_ns())
+        self.rate = self._accounts.rate
         self._problem = f"reading {options.key_of(route.address)}"
 
     def start(self) -> None:
@@ -103,22 +90,9 @@ class DurableRead(Bridge):
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._credit.set)
 
-    def _account(self, batch: StoredBatch) -> _Account:
-        ids = batch.producer, batch.incarnation
-        account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else _Account()
-        if len(self._accounts) > INCARNATIONS_MAX:
-            oldest = next(iter(self._accounts))
-            del self._accounts[oldest]
-            forget_producer(self._runtime.graph, self.route, *oldest)
-        return account
-
     def _drop(self, batch: StoredBatch, reason: str, count: int) -> None:
         """Count events of a batch's incarnation as dropped. A negative count takes that back."""
-        account = self._account(batch)
-        count = max(count, -account.dropped[reason])
-        account.offered += count
-        account.dropped[reason] += count
-        self._dropped[reason] += count
+        self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
 
     async def _deliver(self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = ()) -> None:
         """Push a batch without its first `skip` events. Return when the graph has taken all.
@@ -129,7 +103,7 @@ class DurableRead(Bridge):
         graph, ids = self._runtime.graph, (batch.producer, batch.incarnation)
         if ids == (graph.producer, graph.incarnation):
             return
-        account, before_seq = self._account(batch), batch.first_seq + skip - 1
+        account, before_seq = self._accounts.of(batch), batch.first_seq + skip - 1
         if account.last_seq != before_seq:
             # The position decides what is new, not the inlet.
             forget_producer(graph, self.route, *ids)
@@ -146,7 +120,7 @@ class DurableRead(Bridge):
             self._runtime.refusals.reject("batch", self.route.text)
             self._drop(batch, "link_loss", batch.count - skip)
             return
-        account.last_seq, account.highest_seq = taken.last_seq, max(account.highest_seq, batch.last_seq)
+        account.last_seq = taken.last_seq
         account.offered += batch.count - skip
         count = account.pending = taken.delivered + taken.held
         self._delivered += count
@@ -166,24 +140,7 @@ class DurableRead(Bridge):
 
     def flow(self, reader: str) -> list[dict[str, Any]]:
         """The accounting of the last incarnations, as far as this reader has come."""
-        return [
-            {
-                "route": self.route.text,
-                "reader": reader,
-                "producer": producer.hex(),
-                "incarnation": incarnation.hex(),
-                "published": one.highest_seq,
-                "offered": one.offered,
-                "delivered": one.delivered,
-                "dropped": dict(+one.dropped),
-                "pending": one.pending,
-                "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
-                "unknown_tail": 0,
-                "rate_hz": self.rate.rate_hz(self._runtime.clock.mono_ns()),
-                "latency_ms": self.rate.latency_ms(),
-            }
-            for (producer, incarnation), one in self._accounts.items()
-        ]
+        return self._accounts.rows(reader, self._runtime.clock.mono_ns())
 
     @property
     def counters(self) -> dict[str, Any]:

@@ -126,6 +126,16 @@ class DurableLog:
         stamp = self._runtime.clock.stamp()
         return stamp if self._may_seal(route, stamp >> 16) else None
 
+    async def wait_for_stamp(self, route: Route[Any]) -> int:
+        """Return a timestamp for `seal` as soon as there is one.
+
+        :raises GrantDenied: if this node does not own the route any more
+        """
+        while (stamp := self.stamp(route)) is None:
+            self._runtime.require(Action.OWN, route)
+            await asyncio.sleep(RETRY_S)
+        return stamp
+
     def seal(
         self, route: Route[Any], batch: Batch, stamp: int, envelope: Envelope, schema_id: bytes | None = None
     ) -> list[bytes]:
@@ -191,9 +201,7 @@ class DurableLog:
         query, declared = self._declaration(route)
         if not batch.payload:
             raise WiringError("a stored batch needs a payload section", item=route.text)
-        while (stamp := self.stamp(route)) is None:
-            self._runtime.require(Action.OWN, route)
-            await asyncio.sleep(RETRY_S)
+        stamp = await self.wait_for_stamp(route)
         entries, numbers = (
             list(fill_entries(self.seal(route, batch, stamp, Envelope(token, origin)))),
             list[int](),

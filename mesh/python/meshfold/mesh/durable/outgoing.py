@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+import threading
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from meshfold.core import EdgeCounters, Route
@@ -14,12 +15,10 @@ from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.bridge.base import Bridge, Level
 from meshfold.mesh.durable.committer import Committer
 from meshfold.mesh.durable.entry import Envelope
-from meshfold.mesh.durable.local_store import Row
 from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.outbox import Outbox
-from meshfold.mesh.durable.sender import Sender
 from meshfold.mesh.durable.snapshots import Snapshots
+from meshfold.mesh.durable.writer import CONFIRM_S, IDLE_S, RouteWriter
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("DurableShare",)
@@ -30,9 +29,6 @@ FRAME_BYTES_MAX: Final = 600 * 1024
 TAP_EVENTS_MAX: Final = 262_144
 #: Batches that are sealed for one transaction, unless it is a cut.
 STAGED_MAX: Final = 8
-#: Seconds between two rounds of confirming and evicting: while rows are unconfirmed, and otherwise.
-CONFIRM_S: Final = 1.0
-IDLE_S: Final = 3.0
 #: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
 CLOSE_S: Final = 3.0
 #: Bytes by which one cut may exceed the size of the outbox.
@@ -64,16 +60,10 @@ class DurableShare(Bridge):
         self._live = live
         self.options = options
         self.in_cut = options.contract == "effectively_once"
-        self.staged: list[Row] = []
-        self.outbox = Outbox(committer.store, route.address, options.outbox_bytes, send_early=not self.in_cut)
-        self._sender = Sender(
-            log,
-            route,
-            runtime.identity.tag,
-            self.outbox,
-            lambda: log.declare(route, options.contract, options.retention, options.token),
-        )
+        self.writer = RouteWriter(runtime, log, committer, route, options, route.address, in_cut=self.in_cut)
+        self.staged, self.outbox, self._sender = self.writer.staged, self.writer.outbox, self.writer.sender
         self._envelope = Envelope(options.token.number if options.token else 0)
+        self._loop_thread: int | None = None
         self._before_seq = runtime.graph.flow.published(route)
         self._tap = runtime.graph.links.tap(
             route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
@@ -90,84 +80,46 @@ class DurableShare(Bridge):
 
     def _on_ready(self) -> None:
         # Called in the publisher's thread. A closed loop means that the node is closing.
-        if not self._loop.is_closed():
+        if threading.get_ident() == self._loop_thread:
+            self._committer.wake()
+        elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._committer.wake)
 
     async def _run(self) -> None:
         self._committer.outputs.append(self)
-        while not await self._attempt("outbox", self.outbox.open):  # noqa: ASYNC110 - until the disk works
+        self._loop_thread = threading.get_ident()
+        while error := await self.writer.attempt("outbox", self.outbox.open):
+            self._fail(error)
             await asyncio.sleep(CONFIRM_S)
         self._committer.wake()
-        work = [self._sender.run(), self._maintain()]
+        work = [self.writer.run(self._each_round)]
         if self.options.contract == "latest":
             snapshots = Snapshots(
-                self._runtime, self._log, self.route, self.outbox, self._envelope, self._add
+                self._runtime, self._log, self.route, self.outbox, self._envelope, self.writer.add
             )
             work.append(self._compact(snapshots))
         async with asyncio.TaskGroup() as jobs:
             for one in work:
                 jobs.create_task(one)
-            await self.outbox.until(lambda: self._sender.started or self._refusal())
+            await self.outbox.until(lambda: self._sender.started or self.writer.refusal)
             self._show_state()
 
-    async def _attempt(self, what: str, work: Callable[[], Awaitable[object]]) -> bool:
-        """Do some work, and show its error as a problem of the node. Return whether it was done."""
-        subject = f"{what} {self.route.address}"
-        try:
-            await work()
-        except MeshfoldError as error:
-            self._runtime.problems.report(subject, f"{what} of {self.route.text}: {error}")
-            if not self.outbox.is_open:
-                self._fail(error)
-            return False
-        self._runtime.problems.clear(subject)
-        return True
-
-    def _refusal(self) -> MeshfoldError | None:
-        """The sender's error, unless waiting is enough to end it."""
-        error = self._sender.error
-        return error if error and (not error.retryable or error.fields.get("because") == "full") else None
-
     def _show_state(self) -> None:
-        problems, subject = self._runtime.problems, f"sending {self.route.address}"
-        if why := self._sender.error or (self.outbox.is_full and "its outbox is full"):
-            problems.report(subject, f"{self.route.text} is not stored: {why}")
-        else:
-            problems.clear(subject)
-        if refusal := self._refusal():
+        if refusal := self.writer.refusal:
             self._fail(refusal)
         elif self._sender.started:
             self._recover()
 
-    async def _maintain(self) -> None:
-        runtime, outbox = self._runtime, self.outbox
-        grants = set(runtime.grants)
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(IDLE_S):
-                    await outbox.until(lambda: outbox.confirmed < outbox.last)
-            await asyncio.sleep(CONFIRM_S)
-            if grants != (grants := set(runtime.grants)):
-                self._sender.verify_soon()
-            await self._attempt("confirmation", self._confirm)
-            await self._attempt("outbox", self._tidy)
-            self._show_state()
-
-    async def _confirm(self) -> None:
+    async def _each_round(self) -> None:
         if self.outbox.receipts:
-            await self._check_token()
-        await self._sender.confirm()
-
-    async def _tidy(self) -> None:
-        if self.options.contract != "latest":
-            await self.outbox.evict(self.options.retention, self._runtime.clock.now_ms())
-        await self.outbox.save()
+            await self.writer.attempt("token", self._check_token)
+        self._show_state()
 
     async def _compact(self, snapshots: Snapshots) -> None:
         await self.outbox.until(lambda: self._sender.started)
         while True:
-            done = await self._attempt("snapshot", snapshots.write_if_due)
-            await asyncio.sleep(CONFIRM_S if done else 3 * IDLE_S)
+            failed = await self.writer.attempt("snapshot", snapshots.write_if_due)
+            await asyncio.sleep(3 * IDLE_S if failed else CONFIRM_S)
 
     async def _check_token(self) -> None:
         token = self.options.token
@@ -209,11 +161,6 @@ class DurableShare(Bridge):
         if self._tap.pending and not disk_fails:
             self._committer.wake()
         return True
-
-    def _add(self, frames: list[bytes]) -> None:
-        """Queue frames that have no events."""
-        self.staged.append(self.outbox.add(frames, 0, self._runtime.clock.now_ms()))
-        self._committer.wake()
 
     def acknowledged(self, level: str, seq: int) -> None:
         """Note that a reader or a link has the events up to a number."""
@@ -266,7 +213,7 @@ class DurableShare(Bridge):
                 return True
             if self._state == "closed":
                 raise WiringError(f"the bridge of {self.route.text} is closed", item=self.route.text)
-            if error := self._committer.error or (self._refusal() if sending else None):
+            if error := self._committer.error or (self.writer.refusal if sending else None):
                 raise error.with_traceback(None)
             return False
 
@@ -278,20 +225,16 @@ class DurableShare(Bridge):
     @property
     def counters(self) -> dict[str, Any]:
         """Events: `offered`, `delivered` (to the outbox), `dropped` by reason, `pending`, `too_large`, `refilled`. Batches: `unsent`
-        and `unconfirmed`. Also `entries` and `outbox_bytes`.
+        and `unconfirmed`. Also `entries`, `outbox_bytes` and `outbox_limit_bytes`.
         """
-        counters, outbox = self._counted(), self.outbox
+        counters = self._counted()
         return {
             "offered": counters.offered,
             "delivered": counters.delivered,
             "dropped": dict(counters.dropped),
             "pending": counters.pending,
             "too_large": self._too_large,
-            "refilled": self._sender.refilled,
-            "unsent": outbox.last - outbox.sent,
-            "unconfirmed": outbox.last - outbox.confirmed,
-            "entries": self._sender.entries,
-            "outbox_bytes": outbox.size_bytes,
+            **self.writer.counters,
         }
 
     async def _close(self) -> None:
@@ -308,11 +251,7 @@ class DurableShare(Bridge):
             self._tap.close()
             dropped = {**last.dropped, "closed": lost} if lost else last.dropped
             self._final = EdgeCounters(last.offered, last.delivered + last.pending - lost, dropped)
-            for what in ("sending", "confirmation", "snapshot"):
-                self._runtime.problems.clear(f"{what} {self.route.address}")
             if lost:
                 _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
-            if self.outbox.is_open:
-                await self._attempt("outbox", self.outbox.save)
-            self.outbox.notify()
+            await self.writer.close()
             await self._live.close()

@@ -8,12 +8,14 @@ import msgspec
 from meshfold.core.errors import DecodeError
 from meshfold.mesh.durable.messages import Anchor
 
-__all__ = ("Position", "Seen")
+__all__ = ("TIMES", "Position", "Seen")
 
 #: Incarnations that a position remembers. Beyond that it forgets the one that has been silent longest.
 SOURCES_MAX: Final = 4096
 #: Gaps of one incarnation that can still be filled. Beyond that the oldest is given up.
 GAPS_MAX: Final = 256
+#: The source route tag + this + sender has no event numbers, but the times of that sender's frames with an origin.
+TIMES: Final = b"times of"
 
 
 class Seen(msgspec.Struct, array_like=True):

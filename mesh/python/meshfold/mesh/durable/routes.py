@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -22,6 +23,7 @@ from meshfold.mesh.durable.messages import Acknowledge, from_document
 from meshfold.mesh.durable.options import ReadOptions, ShareOptions
 from meshfold.mesh.durable.outgoing import DurableShare
 from meshfold.mesh.durable.source import Source
+from meshfold.mesh.durable.writer import RouteWriter
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
@@ -100,6 +102,23 @@ class DurableRoutes:
         )
         bridge.start()
         return bridge
+
+    def writer(self, route: Route[Any], options: ShareOptions, key: str) -> RouteWriter:
+        """Return a writer for batches that do not come from the node's graph.
+
+        :raises WiringError: if this process does not own the node's folder
+        """
+        self._require_folder(route)
+        return RouteWriter(self._runtime, self.log, self.committer, route, options, key)
+
+    def figures(self) -> list[dict[str, Any]]:
+        """Return the counters of the open outboxes, with one row for each route."""
+        sums: dict[str, Counter[str]] = {}
+        for output in self.committer.outputs:
+            writer = output.writer if isinstance(output, DurableShare) else output
+            if isinstance(writer, RouteWriter):
+                sums.setdefault(writer.route.text, Counter()).update(writer.counters)
+        return [{"route": route, **counters} for route, counters in sums.items()]
 
     def _require_folder(self, route: Route[Any]) -> None:
         if self._runtime.start_record is None:

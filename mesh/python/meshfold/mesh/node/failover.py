@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from meshfold.core import Graph
+from meshfold.core.errors import WiringError
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
@@ -14,9 +16,10 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.runtime import Runtime
 
 if TYPE_CHECKING:
-    from meshfold.mesh.durable import DurableLog
+    from meshfold.mesh.durable.routes import DurableRoutes
     from meshfold.mesh.queues.queues import Queues
     from meshfold.mesh.work.task import TaskSpec
+    from meshfold.mesh.work.term import Term
     from meshfold.mesh.work.work import Work
     from meshfold.mesh.work.works import Works
 
@@ -36,21 +39,21 @@ class Failover:
         responder: Responder,
         voters: VoterClient,
         discovery: Discovery,
-        log: Callable[[], DurableLog],
+        durable: Callable[[], DurableRoutes],
     ) -> None:
         self._runtime = runtime
         self._requester = requester
         self._responder = responder
         self._voters = voters
         self._discovery = discovery
-        self._log = log
+        self._durable = durable
 
     @cached_property
     def works(self) -> Works:
         """The declared work."""
         from meshfold.mesh.work.works import Works
 
-        return Works(self._runtime, self._log(), self._voters)
+        return Works(self._runtime, self._durable(), self._voters)
 
     @cached_property
     def queues(self) -> Queues:
@@ -68,8 +71,32 @@ class Failover:
         """Return a function that starts a work with these settings."""
         from meshfold.mesh.durable.options import ShareOptions
 
-        retention = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None).retention
-        return lambda specs: self.works.start(specs, lease_s, retention)
+        options = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None)
+        return lambda specs: self.works.start(specs, lease_s, options)
+
+    def terms(self) -> list[Term]:
+        """Return the terms of the tasks that this node runs."""
+        return self.works.terms() if "works" in vars(self) else []
+
+    def graphs(self) -> list[Graph]:
+        """Return the node's own graph, and then those of its tasks."""
+        return [self._runtime.graph, *(term.graph for term in self.terms())]
+
+    def graph(self, task: object) -> Graph:
+        """Return the graph of the task `WORK/TASK`, or with None the node's own.
+
+        :raises WiringError: if this node does not run the task
+        """
+        if task is None:
+            return self._runtime.graph
+        for term in self.terms():
+            if term.spec.name.text == task:
+                return term.graph
+        raise WiringError(
+            f"{self._runtime.name} does not run the task {str(task)[:100]}",
+            fix="`meshfold audit flow` names the tasks and their nodes",
+            item="task",
+        )
 
     def figures(self) -> list[dict[str, Any]]:
         """Return the rows of `Works.figures`."""

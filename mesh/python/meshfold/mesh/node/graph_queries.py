@@ -6,11 +6,11 @@ Each answer is filtered by the grants of the sender.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import msgspec
-from meshfold.core import Address, Event, Route
+from meshfold.core import Address, Event, Graph, Route
 from meshfold.core.access.access import AuditEntry
 from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
@@ -93,14 +93,19 @@ class GrantedSight:
         )
 
 
-def answer_graph_queries(runtime: Runtime, responder: Responder) -> None:
-    """Answer every graph command from now on: with `rows`, and `next` if another page follows."""
+def answer_graph_queries(runtime: Runtime, responder: Responder, graph_of: Callable[[object], Graph]) -> None:
+    """Answer every graph command from now on: with `rows`, and `next` if another page follows.
+
+    :param graph_of: returns the graph that the argument `task` names
+    """
 
     def handler(name: str) -> Any:
         async def answer(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
             sight = GrantedSight(runtime, sender)
             # In a thread, so that a long answer does not delay the bridges.
-            found = await asyncio.to_thread(runtime.graph.query, name, sight=sight, **_plain(args))
+            found = await asyncio.to_thread(
+                graph_of(args.get("task")).query, name, sight=sight, **_plain(args)
+            )
             document: dict[str, Any] = msgspec.to_builtins(found)
             return document
 
@@ -110,7 +115,7 @@ def answer_graph_queries(runtime: Runtime, responder: Responder) -> None:
         taken = _plain(args)
         del taken["after"]
         sight = GrantedSight(runtime, sender)
-        found = await answer_watch(runtime.graph, sight, taken.pop("limit"), taken, WATCH_S_MAX)
+        found = await answer_watch(graph_of(args.get("task")), sight, taken.pop("limit"), taken, WATCH_S_MAX)
         document: dict[str, Any] = msgspec.to_builtins(found)
         return document
 
@@ -122,7 +127,7 @@ def answer_graph_queries(runtime: Runtime, responder: Responder) -> None:
 def _plain(args: dict[str, Any]) -> dict[str, Any]:
     """Convert the arguments for `Graph.query`, which checks them."""
     taken = dict(args)
-    for name in ("command", "sight"):
+    for name in ("command", "sight", "task"):
         taken.pop(name, None)
     taken["limit"] = int(taken.get("limit", 100))
     taken["after"] = str(taken.get("after", ""))

@@ -12,11 +12,12 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from meshfold.core import Address, Route, event_document
+from meshfold.core import Address, Event, event_document
 from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.discovery import Discovery
+from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.short_values import short_event
@@ -50,6 +51,7 @@ class NodeHandlers:
         clock_check: ClockCheck,
         voter: VoterServices,
         metrics: MetricsSnapshot,
+        failover: Failover,
     ) -> None:
         self._runtime = runtime
         self._requester = requester
@@ -59,6 +61,7 @@ class NodeHandlers:
         self._clock_check = clock_check
         self._voter = voter
         self._metrics = metrics
+        self._failover = failover
         self._host = socket.gethostname()
         for command, handler in {
             "status": self.status,
@@ -120,6 +123,7 @@ class NodeHandlers:
             "members": members,
             "groups": await control.groups() if control is not None else [],
             "problems": self._problems(),
+            "work": [row for row in self._failover.figures() if self._may_read(sender)(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
             "transport": dict(runtime.transport.counters()),
             "spans": runtime.recorder.counters(),
@@ -153,28 +157,28 @@ class NodeHandlers:
 
     async def catalog(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `catalog`: the routes whose metadata the sender may read."""
-        graph = self._runtime.graph
-        rows = []
-        for route in graph.routes():
-            if not self._may(sender, Action.META_READ, route.addr):
-                continue
-            direction = "local"
-            if route.address in self._bridges.outgoing:
-                direction = "share"
-            elif any(one.route.address == route.address for one in self._bridges.readers()):
-                direction = "read"
-            rows.append(
-                {
-                    "route": route.text,
-                    "address": route.address,
-                    "schema": route.schema.descriptor(),
-                    "schema_id": route.schema.id.hex(),
-                    "secrecy": route.secrecy,
-                    "direction": direction,
-                    "published": graph.flow.published(route),
-                }
-            )
-        return {"routes": sorted(rows, key=lambda row: str(row["address"]))}
+        graphs, specs = self._failover.graphs(), [term.spec for term in self._failover.terms()]
+        read = {one.route.address for one in self._bridges.readers()}
+        read.update(route.address for spec in specs for route in spec.inputs)
+        shared = {*self._bridges.outgoing, *(route.address for spec in specs for route in spec.outputs)}
+        routes = {route.address: route for spec in specs for route in (*spec.inputs, *spec.outputs)}
+        routes |= {route.address: route for route in self._runtime.graph.routes()}
+        rows = [
+            {
+                "route": route.text,
+                "address": address,
+                "schema": route.schema.descriptor(),
+                "schema_id": route.schema.id.hex(),
+                "secrecy": route.secrecy,
+                "direction": "share" if address in shared else "read" if address in read else "local",
+                "published": sum(
+                    graph.flow.published(own) for graph in graphs if (own := graph.flow.route(route.tag))
+                ),
+            }
+            for address, route in sorted(routes.items())
+            if self._may(sender, Action.META_READ, route.addr)
+        ]
+        return {"routes": rows}
 
     async def flow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `flow`: the accounting of every route that this node reads and whose metadata the sender may read.
@@ -192,12 +196,23 @@ class NodeHandlers:
                 text = short_event(bridge.latest())
                 found = [{**row, "latest": text} for row in found]
             rows += found
+        may_read = self._may_read(sender)
+        for term in self._failover.terms():
+            rows += [row | self._producer(row) for row in term.flow() if may_read(row["route"])]
         return {"routes": rows, "unexplained": sum(abs(row["unexplained"]) for row in rows)}
 
     def _producer(self, row: dict[str, Any]) -> dict[str, Any]:
         """The name of a row's producer, and whether its incarnation has ended."""
-        tag, directory = bytes.fromhex(row["producer"]), self._runtime.directory
-        runs = directory.alive(tag) and directory.incarnation(tag) == bytes.fromhex(row["incarnation"])
+        sender, directory = row.get("sender", row["producer"]), self._runtime.directory
+        tag = bytes.fromhex(sender)
+        if sender != row["producer"]:
+            # The producer is a task, which outlives its nodes.
+            runs = True
+        elif "sender" in row and directory.incarnation(tag) is None:
+            # A reader of the store gets no heartbeats.
+            runs = row["rate_hz"] > 0
+        else:
+            runs = directory.alive(tag) and directory.incarnation(tag) == bytes.fromhex(row["incarnation"])
         return {"producer_name": directory.name_of(tag), "ended": not runs}
 
     async def latest(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
@@ -212,7 +227,7 @@ class NodeHandlers:
                 action="PAYLOAD_OPEN",
                 route=address.short,
             )
-        event = runtime.graph.latest(self._route(address))
+        event = self._newest(address)
         since_ms = runtime.book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
         if event is not None and event.ingest_time < since_ms * 1_000_000:
             event = None
@@ -223,15 +238,16 @@ class NodeHandlers:
             runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         return {"event": event_document(event) if event is not None else None}
 
-    def _route(self, address: Address) -> Route[Any]:
-        route = self._runtime.graph.flow.route(address.tag)
-        if route is None:
+    def _newest(self, address: Address) -> Event[Any] | None:
+        graphs = self._failover.graphs()
+        found = [graph.latest(route) for graph in graphs if (route := graph.flow.route(address.tag))]
+        if not found:
             raise WiringError(
                 f"{self._runtime.name} does not know route {address.short}",
                 fix="`meshfold route ls` lists them",
                 item=address.short,
             )
-        return route
+        return max((one for one in found if one is not None), key=lambda one: one.ingest_time, default=None)
 
     async def why(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `why`: the causes of an event on all nodes, without those of routes whose metadata the sender may not read."""
@@ -248,7 +264,7 @@ class NodeHandlers:
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> dict[str, Any]:
         """Return the tree of causes, beginning at this node. See `LineageWalk.walk`."""
         directory = self._runtime.directory
-        return await LineageWalk(self._runtime.graph, directory.name_of, self._ask_why).walk(event, depth)
+        return await LineageWalk(self._failover.graphs(), directory.name_of, self._ask_why).walk(event, depth)
 
     async def _ask_why(self, producer: bytes, event: str, depth: int) -> dict[str, Any] | None:
         directory = self._runtime.directory

@@ -27,12 +27,14 @@ class MetricsSnapshot:
         receiver: HeartbeatReceiver,
         voter: VoterServices,
         failover: Failover,
+        outboxes: Callable[[], list[dict[str, Any]]],
     ) -> None:
         self._runtime = runtime
         self._bridges = bridges
         self._receiver = receiver
         self._voter = voter
         self._failover = failover
+        self._outboxes = outboxes
 
     def document(self, may_read: Callable[[str], bool] = lambda route: True) -> dict[str, Any]:
         """Return the document, with the routes that may be read. `may_read` gets their short form."""
@@ -60,6 +62,7 @@ class MetricsSnapshot:
             ],
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
             "queues": [row for row in self._queue_rows() if may_read(row["route"])],
+            "outboxes": [row for row in self._outboxes() if may_read(row["route"])],
             "work": [row for row in self._failover.figures() if may_read(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
             "denials": runtime.refusals.denials,

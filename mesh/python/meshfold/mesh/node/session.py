@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError, MeshfoldError
@@ -110,12 +110,21 @@ class Session:
         self.write_client = WriteClient(runtime, requester, bridges.write_servers, discovery.seek_owner)
         self.electorate = MeshElectorate(voters)
         self.control_log = RemoteLog(voters, voter.log_status)
-        self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable.log)
-        self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover)
+        self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable)
+        self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
         self.handlers = NodeHandlers(
-            runtime, requester, responder, bridges, receiver, discovery, clock_check, voter, self.metrics
+            runtime,
+            requester,
+            responder,
+            bridges,
+            receiver,
+            discovery,
+            clock_check,
+            voter,
+            self.metrics,
+            self.failover,
         )
-        answer_graph_queries(runtime, responder)
+        answer_graph_queries(runtime, responder, self.failover.graph)
         PayloadServer(runtime, responder, policy_sync, bridges.shared, self.bridge_factory.in_grace)
         self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
 
@@ -129,6 +138,9 @@ class Session:
             self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send
         )
         return DurableRoutes(self.runtime, self.responder, self.bridges, log)
+
+    def _outboxes(self) -> list[dict[str, Any]]:
+        return self.durable.figures() if "durable" in vars(self) else []
 
     async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
         """Connect and take part.

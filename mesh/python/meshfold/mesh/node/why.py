@@ -18,10 +18,14 @@ AskProducer = Callable[[bytes, str, int], Awaitable[dict[str, Any] | None]]
 
 
 class LineageWalk:
-    """Builds the tree of causes of one event."""
+    """Builds the tree of causes of one event.
 
-    def __init__(self, graph: Graph, name_of: Callable[[bytes], str], ask: AskProducer) -> None:
-        self._graph = graph
+    :param graphs: the node's own graph, and then those of its tasks
+    """
+
+    def __init__(self, graphs: list[Graph], name_of: Callable[[bytes], str], ask: AskProducer) -> None:
+        self._graph = graphs[0]
+        self._tasks = {graph.producer: graph for graph in graphs[1:]}
         self._name_of = name_of
         self._ask = ask
         self._left = EVENTS_MAX
@@ -33,7 +37,7 @@ class LineageWalk:
         """
         producer, _, _, _ = parse_event_id(event)
         self._left -= 1
-        lineage = self._graph.lineage(event)
+        lineage = self._tasks.get(producer, self._graph).lineage(event)
         if lineage is None:
             remote = None
             if producer != self._graph.producer and depth > 0:
@@ -51,7 +55,7 @@ class LineageWalk:
         return {
             "event": event,
             "route": lineage.route,
-            "node": self._name_of(producer),
+            "node": self._name_of(self._graph.producer if producer in self._tasks else producer),
             "operator": lineage.operator,
             "taints": [str(taint) for taint in lineage.taints],
             "time": lineage.time,

@@ -32,10 +32,18 @@ class _Disk(TypedDict):
     total: int
 
 
+class _Task(TypedDict):
+    work: str
+    task: str
+    counters: dict[str, int]
+    gauges: dict[str, int]
+
+
 class _Machine(TypedDict, total=False):
     host: str
     site: str
     disk: _Disk | None
+    work: list[_Task]
 
 
 class _Status(_Machine):
@@ -242,7 +250,8 @@ def check_answer(command: str, document: dict[str, Any], sender: Identity, book:
 
 def _needed(command: str, row: Mapping[str, Any]) -> Iterable[Action]:
     if command == "flow":
-        return _READING
+        # A partition reads an inbox that it owns.
+        return (*_READING, *_OWNING) if "task" in row else _READING
     return _NEEDED.get(row.get("direction") or row.get("dir") or "", _ANY)
 
 

@@ -28,9 +28,14 @@ class TaskName(NamedTuple):
         return cls(work, task) if election.startswith(_PREFIX) and work else None
 
     @property
+    def text(self) -> str:
+        """`WORK/TASK`, as queries name it."""
+        return f"{self.work}/{self.task}"
+
+    @property
     def election(self) -> str:
         """The election whose leader runs the task."""
-        return f"{_PREFIX}{self.work}/{self.task}"
+        return f"{_PREFIX}{self.text}"
 
     @property
     def journal(self) -> Route[bytes]:

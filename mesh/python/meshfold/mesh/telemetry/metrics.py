@@ -44,6 +44,7 @@ class _Collector:
     def collect(self) -> Iterator[Metric]:
         yield from _node_metrics(self._nodes)
         yield from _route_metrics(self._nodes)
+        yield from _outbox_metrics(self._nodes)
         yield from _work_metrics(self._nodes)
         yield from _refusal_metrics(self._nodes)
         yield from _mesh_metrics(self._nodes)
@@ -195,6 +196,18 @@ def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
             for reason, count in _from_zero(DROP_REASONS, row["dropped"])
         ),
     )
+
+
+def _outbox_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
+    rows = [((n["node"], row["route"]), row) for n in nodes for row in n.get("outboxes", ())]
+    for make, name, field, text in (
+        (_gauge, "meshfold_outbox_bytes", "outbox_bytes", "Size of the outbox of a durable route."),
+        (_gauge, "meshfold_outbox_limit_bytes", "outbox_limit_bytes", "Size at which it is full."),
+        (_gauge, "meshfold_outbox_unsent_batches", "unsent", "Batches that the broker does not have yet."),
+        (_gauge, "meshfold_outbox_unconfirmed_batches", "unconfirmed", "Batches without a checkpoint."),
+        (_counter, "meshfold_outbox_refilled_events", "refilled", "Events that the broker had lost."),
+    ):
+        yield make(name, text, ("node", "route"), [(key, row[field]) for key, row in rows])
 
 
 def _work_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:

@@ -14,6 +14,7 @@ from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, 
 from meshfold.mesh.durable import DurableLog, Position
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.work.journal import Journal
+from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import JournalState
 from meshfold.mesh.work.roster import Roster, TaskReport
 from meshfold.mesh.work.task import TaskSpec
@@ -50,12 +51,14 @@ class Candidacy:
         spec: TaskSpec,
         candidate: Candidate,
         roster: Roster,
+        outputs: Outputs,
         started: Callable[[], object],
     ) -> None:
         self._runtime = runtime
         self._log = log
         self._candidate = candidate
         self._roster = roster
+        self._outputs = outputs
         self._started = started
         self.spec = spec
         self.term: Term | None = None
@@ -110,16 +113,15 @@ class Candidacy:
             journal = Journal(log, records, spec, lease)
             head = await self._restore(journal)
             graph = TaskGraph(spec, head, journal.state.parts, runtime.clock.physical, self._counters_of)
-            if head.generation != generation:
-                head.generation = generation
-                graph.task.store_lost()
+            again = graph.task.store_lost() if head.generation != generation else []
+            head.generation = generation
             position = Position.decode(head.position) if head.position else None
             async with graph.graph, log.follow(spec.inputs, position) as inputs:
                 self._memory = journal.state
-                self.term = Term(runtime, log, spec, lease, journal, graph, inputs)
+                self.term = Term(runtime, log, spec, lease, journal, graph, inputs, self._outputs)
                 self._started()
                 with runtime.recorder.including(graph.graph):
-                    await self.term.run()
+                    await self.term.run(again)
 
     async def _restore(self, journal: Journal) -> Head:
         """Claim the journal, and leave the newest state in it.

@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import logging
 import struct
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from meshfold._native import pack_events, partition_events, plain_scalar, unpack_events
@@ -20,6 +21,7 @@ from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
 from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.work.operators_task import OperatorsTask, Wiring
+from meshfold.mesh.work.records import Output
 from meshfold.mesh.work.task import FRAME_BYTES, STATE_BYTES_MAX, Task, TaskContext, TaskSpec
 
 __all__ = ("Key", "partitioned_specs")
@@ -55,7 +57,7 @@ def partitioned_specs(
     shape = f"work with {partitions} partitions"
     shuffle = TaskSpec(
         TaskName(name, "shuffle"),
-        partial(_Shuffle, keys=keys, partitions=names),
+        partial(_Shuffle, keys=keys, partitions=names, unread=[deque[_Sent]() for _ in names]),
         wiring.inputs,
         tuple(one.inbox for one in names),
         (),
@@ -73,14 +75,29 @@ def partitioned_specs(
     ]
 
 
+class _Sent(NamedTuple):
+    incarnation: bytes
+    #: the partition has read the output when it reports this offset
+    offset: int
+    output: Output
+
+
 class _Shuffle(Task):
+    """:param unread: what this node has sent to each partition, and may have to send again. It outlives a term"""
+
     def __init__(
-        self, context: TaskContext, keys: Mapping[Route[Any], Key], partitions: Sequence[TaskName]
+        self,
+        context: TaskContext,
+        keys: Mapping[Route[Any], Key],
+        partitions: Sequence[TaskName],
+        unread: list[deque[_Sent]],
     ) -> None:
         self._context = context
         self._keys = keys
         self._inboxes = [one.inbox for one in partitions]
         self._uncommitted = 0
+        self._unread = unread
+        self._saved: list[int] = []
         #: bytes by partition: sent, and no longer in its inbox
         self._sent, self._done = [0] * len(partitions), [0] * len(partitions)
         if context.saved:
@@ -91,11 +108,27 @@ class _Shuffle(Task):
     def has_room(self) -> bool:
         for number, done in enumerate(self._done):
             self._done[number] = max(done, self._context.counters_of(str(number)).get("offset", 0))
+            unread, incarnation = self._unread[number], self._context.graph.incarnation
+            while unread and (unread[0].offset <= self._done[number] or unread[0].incarnation != incarnation):
+                unread.popleft()
         behind = max(sent - done for sent, done in zip(self._sent, self._done, strict=True))
         return behind < WINDOW_BYTES and self._uncommitted < COMMIT_BYTES
 
-    def store_lost(self) -> None:
-        self._done = list(self._sent)
+    def committed(self, outputs: list[Output]) -> None:
+        for inbox, unread, offset in zip(self._inboxes, self._unread, self._saved, strict=True):
+            unread.extend(
+                _Sent(self._context.graph.incarnation, offset, one)
+                for one in outputs
+                if one.address == inbox.address
+            )
+
+    def store_lost(self) -> list[Output]:
+        self.has_room()
+        for number, unread in enumerate(self._unread):
+            if not unread or unread[-1].offset != self._sent[number]:
+                # Another node has sent the rest, so the partition may never report it.
+                self._done[number] = self._sent[number]
+        return [one.output for unread in self._unread for one in unread]
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
         self._context.counters["read"] += len(events)
@@ -120,7 +153,7 @@ class _Shuffle(Task):
         return parts
 
     def save(self) -> dict[str, bytes]:
-        self._uncommitted = 0
+        self._uncommitted, self._saved = 0, list(self._sent)
         return {"offsets": msgspec.msgpack.encode((self._sent, self._done))}
 
 

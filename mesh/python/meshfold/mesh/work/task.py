@@ -11,6 +11,7 @@ from typing import Any, Final
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import WiringError
 from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.work.records import Output
 
 __all__ = ("FRAME_BYTES", "STATE_BYTES_MAX", "Task", "TaskContext", "TaskSpec", "incomplete_input")
 
@@ -45,9 +46,13 @@ class Task(ABC):
         """Return figures of the present, for the metrics."""
         return {}
 
-    def store_lost(self) -> None:
-        """Note that the broker has lost data."""
+    def committed(self, outputs: list[Output]) -> None:
+        """Note that the last `save` was committed with these outputs."""
         return
+
+    def store_lost(self) -> list[Output]:
+        """Note that the broker has lost data. Return the outputs that have no outbox, and must be stored again."""
+        return []
 
 
 @dataclass(frozen=True, slots=True)

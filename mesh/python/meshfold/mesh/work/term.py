@@ -10,13 +10,15 @@ from meshfold._native import batch_events
 from meshfold.consensus import Lease
 from meshfold.core import Event
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged
+from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged, StoreUnavailable
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.durable import DurableLog, Follower, Sections, StoredBatch
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable import DurableLog, Follower, StoredBatch
+from meshfold.mesh.durable.accounts import Accounts
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.work.journal import Journal
+from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import Output
 from meshfold.mesh.work.task import FRAME_BYTES, TaskSpec, incomplete_input
 from meshfold.mesh.work.task_graph import TaskGraph
@@ -48,33 +50,38 @@ class Term:
         journal: Journal,
         graph: TaskGraph,
         inputs: Follower,
+        outputs: Outputs,
     ) -> None:
         self._runtime = runtime
         self._log = log
-        self._spec = spec
+        self.spec = spec
         self._journal = journal
         self._graph = graph
         self._inputs = inputs
+        self._outputs = outputs
+        self._accounts = {route: Accounts(route.text, runtime.clock.mono_ns()) for route in spec.inputs}
+        self.graph = graph.graph
         self.lease = lease
         self.task = graph.task
         #: as of the last commit
         self.counters = dict(graph.counters)
-        self._wake, self._room = asyncio.Event(), asyncio.Event()
+        self._wake, self._room, self._committed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._ended = False
         #: when the next commit is due, by the clock of the event loop; None if nothing has changed
         self._commit_at: float | None = 0.0
-        self._read_bytes = self._read_seq = self._trimmed_seq = self._unreadable = 0
+        self._read_bytes = self._read_seq = self._committed_seq = self._trimmed_seq = self._unreadable = 0
         self._untrimmed_bytes = TRIM_BYTES
 
-    async def run(self) -> None:
+    async def run(self, again: list[Output]) -> None:
         """Run until the broker has lost data, so that the journal has to be claimed again.
 
+        :param again: outputs of earlier commits that the broker may have lost
         :raises Fenced, NotLeader: if another node has taken over, or the lease has ended
         """
         try:
-            await self._publish(self._journal.state.outputs)
-            await first_of(self._commit_all(), self._read_all(), self._watch_store())
+            await self._publish([*again, *self._journal.state.outputs])
+            await first_of(self._commit_all(), self._read_all(), self._trim_all(), self._watch_store())
         finally:
             self._ended = True
             for one in self._waiting:
@@ -104,8 +111,17 @@ class Term:
         """Continue to read if the task has room again."""
         self._room.set()
 
+    def flow(self) -> list[dict[str, Any]]:
+        """The accounting of the inputs in this term."""
+        runtime, task = self._runtime, {"task": self.spec.name.text}
+        return [
+            row | task
+            for one in self._accounts.values()
+            for row in one.rows(runtime.name, runtime.clock.mono_ns())
+        ]
+
     def _over(self) -> NotLeader:
-        election = self._spec.name.election
+        election = self.spec.name.election
         return NotLeader(f"{self._runtime.name} no longer runs {election}", group=election, leader=None)
 
     def _commit_in(self, seconds: float) -> None:
@@ -131,21 +147,33 @@ class Term:
         route, counters = batch.route, self._graph.counters
         if batch.schema_id == SNAPSHOT_SCHEMA:
             raise incomplete_input(route)
+        account, new = self._accounts[route].of(batch), batch.count - batch.seen
+        if batch.missed:
+            stored = self._inputs.entries.following.routes.get(route.address)
+            expired = stored is not None and stored.expired_seq > batch.previous_seq
+            account.drop("expired" if expired else "link_loss", batch.missed)
         if missed := batch.missed + self._inputs.unreadable - self._unreadable:
             counters["missed"] += missed
+            account.drop("epoch_unknown", missed - batch.missed)
             self._unreadable = self._inputs.unreadable
         taints = [Taint.TRUST_PLAINTEXT] if route.secrecy == "none" else []
         if batch.late:
             taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
-            counters["recovered"] += batch.count - batch.seen
+            counters["recovered"] += new
+            account.drop("link_loss", -new)
         try:
             payload = batch.upcast(self._runtime.refusals.reject)
             events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, taints)
         except DecodeError:
             self._runtime.refusals.reject("batch", route.text)
             counters["refused"] += batch.count
+            account.drop("link_loss", new)
             return []
-        return events[batch.seen :]
+        del events[: batch.seen]
+        account.offered += new
+        account.delivered += len(events)
+        self._accounts[route].rate.note(self._runtime.clock.mono_ns(), len(events), None)
+        return events
 
     async def _commit_all(self) -> None:
         loop = self._runtime.loop
@@ -177,6 +205,7 @@ class Term:
 
         await self._journal.commit(parts, outputs)
         self.counters = counters
+        self.task.committed(outputs)
         for one in self._waiting[:waiting]:
             if not one.done():
                 one.set_result(None)
@@ -185,39 +214,47 @@ class Term:
         if outputs:
             # Record that they are stored, so that no successor sends them again after they have expired.
             self._commit_in(QUIET_COMMIT_S)
-        await self._trim(read_seq)
-        await asyncio.sleep(0 if catching_up else began + self._spec.commit_s - self._runtime.loop.time())
+        self._committed_seq = read_seq
+        self._committed.set()
+        await asyncio.sleep(0 if catching_up else began + self.spec.commit_s - self._runtime.loop.time())
 
     async def _publish(self, outputs: list[Output]) -> None:
-        routes = {route.address: route for route in self._spec.outputs}
+        routes = {route.address: route for route in self.spec.outputs}
         for one in outputs:
             if one.address not in routes:
                 self._graph.counters["refused"] += one.count
                 continue
-            batch = Sections(one.first_seq, one.count, one.meta, one.payload)
             origin, token = self._graph.origin, self.lease.token.number
             self.lease.check()
+            if (writer := self._outputs.writers.get(one.address)) is not None:
+                await writer.append(one, Envelope(token, origin))
+                continue
             try:
-                await self._log.append(routes[one.address], batch, origin=origin, token=token)
+                await self._log.append(routes[one.address], one, origin=origin, token=token)
             except StoreDamaged:
-                # The broker has a new stream, which takes the next attempt.
-                await self._log.append(routes[one.address], batch, origin=origin, token=token)
+                # The broker has a new stream. The inbox gets all that it has lost, in order.
+                lost = [earlier for earlier in self.task.store_lost() if earlier.address == one.address]
+                for again in (*lost, one):
+                    await self._log.append(routes[one.address], again, origin=origin, token=token)
 
-    async def _trim(self, read_seq: int) -> None:
-        """Remove what no successor needs. If the voters do not answer, the next commit tries again."""
-        name, generation = self._spec.name, self._graph.head.generation
-        with contextlib.suppress(*TRANSIENT):
-            if self._trimmed_seq != self._journal.snapshot_seq:
-                await self._log.trim(name.journal, self._journal.snapshot_seq, generation)
-                self._trimmed_seq = self._journal.snapshot_seq
-            if read_seq and self._untrimmed_bytes >= TRIM_BYTES:
-                if name.inbox in self._spec.inputs:
-                    await self._log.trim(name.inbox, read_seq, generation)
-                self._untrimmed_bytes = 0
+    async def _trim_all(self) -> None:
+        """Remove what no successor needs. If the voters or the broker do not answer, try again after the next commit."""
+        name, generation = self.spec.name, self._graph.head.generation
+        while True:
+            await self._committed.wait()
+            self._committed.clear()
+            with contextlib.suppress(*TRANSIENT, StoreUnavailable):
+                if self._trimmed_seq != (seq := self._journal.snapshot_seq):
+                    await self._log.trim(name.journal, seq, generation)
+                    self._trimmed_seq = seq
+                if self._committed_seq and self._untrimmed_bytes >= TRIM_BYTES:
+                    self._untrimmed_bytes = 0
+                    if name.inbox in self.spec.inputs:
+                        await self._log.trim(name.inbox, self._committed_seq, generation)
 
     async def _watch_store(self) -> None:
         """Write a snapshot when keys are rotated, so that no successor needs old ones. Return if the broker has lost data."""
-        route, runtime = self._spec.name.journal, self._runtime
+        route, runtime = self.spec.name.journal, self._runtime
         keys = None
         while True:
             before, keys = keys, runtime.keyring.epochs.vector(route.addr.tokens, runtime.clock.now_ms())
@@ -225,6 +262,6 @@ class Term:
                 self._journal.request_snapshot()
                 self._commit_in(0.0)
             await asyncio.sleep(CHECK_S)
-            with contextlib.suppress(*TRANSIENT):
+            with contextlib.suppress(*TRANSIENT, StoreUnavailable):
                 if await self._log.generation(route) != self._graph.head.generation:
                     return

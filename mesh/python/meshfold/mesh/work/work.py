@@ -13,7 +13,9 @@ from meshfold.consensus import Candidate
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable import DurableLog, Retention
+from meshfold.mesh.durable import Retention
+from meshfold.mesh.durable.options import ShareOptions
+from meshfold.mesh.durable.routes import DurableRoutes
 from meshfold.mesh.reply import Reply
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -21,6 +23,7 @@ from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.runtime.work_names import require_work
 from meshfold.mesh.work.candidacy import Candidacy, may_pass
 from meshfold.mesh.work.journal import journal_bytes
+from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.roster import Roster
 from meshfold.mesh.work.shuffle import WINDOW_BYTES
 from meshfold.mesh.work.task import TaskSpec, incomplete_input
@@ -61,30 +64,31 @@ class Work:
     def __init__(
         self,
         runtime: Runtime,
-        log: DurableLog,
+        durable: DurableRoutes,
         voters: VoterClient,
         specs: Sequence[TaskSpec],
         lease_s: float,
-        keep: Retention,
+        options: ShareOptions,
     ) -> None:
         self.name = specs[0].name.work
         self._runtime = runtime
-        self._log = log
+        self._log = durable.log
         self._specs = specs
-        self._keep = keep
+        self._keep = options.retention
         self._round_s = REPORT_S if len(specs) == 1 else PLACE_S
         self._ttl_s = max(lease_s, 3 * self._round_s)
         inboxes = {spec.name.inbox for spec in specs}
         self._inputs = {route for spec in specs for route in spec.inputs} - inboxes
         self._outputs = {route for spec in specs for route in spec.outputs} - inboxes
         self._require_grants()
+        self._outboxes = Outputs(durable, self.name, self._outputs, options)
         self._roster = Roster(voters, runtime.name, [spec.name for spec in specs])
         self._wake, self._settled = asyncio.Event(), asyncio.Event()
         self._candidacies: dict[str, Candidacy] = {}
         for spec in specs:
             candidate = Candidate(spec.name.election, MeshElectorate(voters), runtime.clock.physical, lease_s)
             self._candidacies[spec.name.task] = Candidacy(
-                runtime, log, spec, candidate, self._roster, self._wake.set
+                runtime, self._log, spec, candidate, self._roster, self._outboxes, self._wake.set
             )
         self._campaigns: dict[str, asyncio.Task[None]] = {}
         self._state: State = "starting"
@@ -151,6 +155,7 @@ class Work:
         self._settle("closed")
         await end_jobs(self._jobs)
         await self._withdraw()
+        await self._outboxes.close()
         self._runtime.problems.clear(f"work {self.name}")
 
     def _settle(self, state: State) -> None:
@@ -189,6 +194,7 @@ class Work:
                 self._require_grants()
                 if not declared:
                     await self._declare_routes()
+                    await self._outboxes.open()
                     declared = True
                 await self._report(self._ttl_s)
                 self._follow_roster()

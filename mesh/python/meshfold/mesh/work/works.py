@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from meshfold.core.errors import WiringError
-from meshfold.mesh.durable import DurableLog, Retention
+from meshfold.mesh.durable.options import ShareOptions
+from meshfold.mesh.durable.routes import DurableRoutes
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
+from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
 
 __all__ = ("Works",)
@@ -36,14 +37,14 @@ COUNTERS: Final = (
 class Works:
     """Starts work, and closes it with the node."""
 
-    def __init__(self, runtime: Runtime, log: DurableLog, voters: VoterClient) -> None:
+    def __init__(self, runtime: Runtime, durable: DurableRoutes, voters: VoterClient) -> None:
         self._runtime = runtime
-        self._log = log
+        self._durable = durable
         self._voters = voters
         self._lock = threading.Lock()
         self._works: dict[str, Work] = {}
 
-    def start(self, specs: Sequence[TaskSpec], lease_s: float, keep: Retention) -> Work:
+    def start(self, specs: Sequence[TaskSpec], lease_s: float, options: ShareOptions) -> Work:
         """Become a candidate for the tasks of a work. Raises as `Node.singleton`."""
         name = specs[0].name.work
         if not all(STATE_BYTES_MIN <= spec.state_bytes <= STATE_BYTES_MAX for spec in specs):
@@ -54,22 +55,24 @@ class Works:
             self._works = {known: work for known, work in self._works.items() if work.state != "closed"}
             if name in self._works:
                 raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
-            self._works[name] = Work(self._runtime, self._log, self._voters, specs, lease_s, keep)
+            self._works[name] = Work(self._runtime, self._durable, self._voters, specs, lease_s, options)
             return self._works[name]
 
+    def terms(self) -> list[Term]:
+        """Return the terms of the tasks that this node runs."""
+        return [term for work in list(self._works.values()) for term in map(work.term, work.running) if term]
+
     def figures(self) -> list[dict[str, Any]]:
-        """Return a row for each task that this node runs. Who may read its journal, which is the `route`, may see it."""
+        """Return a row for each of them. Who may read its journal, which is the `route`, may see it."""
         return [
             {
-                "route": TaskName(name, task).journal.text,
-                "work": name,
-                "task": task,
+                "route": term.spec.name.journal.text,
+                "work": term.spec.name.work,
+                "task": term.spec.name.task,
                 "counters": {what: term.counters.get(what, 0) for what in COUNTERS},
                 "gauges": term.task.gauges(),
             }
-            for name, work in list(self._works.items())
-            for task in work.running
-            if (term := work.term(task)) is not None
+            for term in self.terms()
         ]
 
     async def close(self) -> None:

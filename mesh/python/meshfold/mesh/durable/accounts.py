@@ -1,0 +1,88 @@
+"""`Accounts`: what a reader of the store has got of one route, for `meshfold audit flow`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from meshfold.mesh.bridge.rate import RateMeter
+from meshfold.mesh.durable.follower import StoredBatch
+
+__all__ = ("Account", "Accounts")
+
+#: Incarnations that have an account. A route's history can have any number.
+INCARNATIONS_MAX: Final = 128
+
+
+@dataclass(slots=True)
+class Account:
+    """The events of one incarnation. `offered` comes from the event numbers, `delivered` from the events."""
+
+    offered: int = 0
+    delivered: int = 0
+    pending: int = 0
+    dropped: Counter[str] = field(default_factory=Counter[str])
+    #: the last number that was delivered, and the highest
+    last_seq: int = -1
+    highest_seq: int = 0
+    #: the node that stored the newest batch; for the outputs of work it is not the producer
+    sender: bytes = b""
+
+    def drop(self, reason: str, count: int) -> int:
+        """Count events as dropped. A negative count takes that back. Return the change."""
+        count = max(count, -self.dropped[reason])
+        self.offered += count
+        self.dropped[reason] += count
+        return count
+
+
+class Accounts:
+    """The accounts of the last incarnations.
+
+    :param forgotten: called with the producer and the incarnation of an account that is removed
+    """
+
+    def __init__(
+        self, route: str, now_ns: int, forgotten: Callable[[bytes, bytes], object] | None = None
+    ) -> None:
+        self._route = route
+        self._forgotten = forgotten
+        self._accounts: dict[tuple[bytes, bytes], Account] = {}
+        self.rate = RateMeter(now_ns)
+
+    def of(self, batch: StoredBatch) -> Account:
+        """Return the account of a batch's incarnation."""
+        ids = batch.producer, batch.incarnation
+        account = self._accounts[ids] = self._accounts.pop(ids, None) or Account()
+        if batch.last_seq > account.highest_seq:
+            account.highest_seq, account.sender = batch.last_seq, batch.sender
+        if len(self._accounts) > INCARNATIONS_MAX:
+            oldest = next(iter(self._accounts))
+            del self._accounts[oldest]
+            if self._forgotten is not None:
+                self._forgotten(*oldest)
+        return account
+
+    def rows(self, reader: str, now_ns: int) -> list[dict[str, Any]]:
+        """Return the rows for the query `flow`."""
+        return [
+            {
+                "route": self._route,
+                "reader": reader,
+                "producer": producer.hex(),
+                "sender": (one.sender or producer).hex(),
+                "incarnation": incarnation.hex(),
+                "published": one.highest_seq,
+                "offered": one.offered,
+                "delivered": one.delivered,
+                "dropped": dict(+one.dropped),
+                "pending": one.pending,
+                "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
+                "unknown_tail": 0,
+                "rate_hz": self.rate.rate_hz(now_ns),
+                "latency_ms": self.rate.latency_ms(),
+            }
+            for (producer, incarnation), one in self._accounts.items()
+        ]

@@ -1,0 +1,158 @@
+"""`RouteWriter`: keeps the sealed batches of a route on this node's disk and at the broker.
+
+A shared route writes through one, and so does each output of work that fails over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from meshfold.core import Route
+from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.durable.committer import Committer
+from meshfold.mesh.durable.entry import Batch, Envelope
+from meshfold.mesh.durable.local_store import Row
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.options import ShareOptions
+from meshfold.mesh.durable.outbox import Outbox
+from meshfold.mesh.durable.sender import Sender
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
+
+#: Seconds between two rounds of confirming and evicting: while rows are unconfirmed, and otherwise.
+CONFIRM_S: Final = 1.0
+IDLE_S: Final = 3.0
+
+
+class RouteWriter:
+    """An outbox with its sender. It is an `Output` of the committer whose batches are sealed already.
+
+    :param key: the name of the outbox in the node's file
+    :param in_cut: whether rows are written only as part of a cut, and sent after it
+    """
+
+    pending = 0
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        log: DurableLog,
+        committer: Committer,
+        route: Route[Any],
+        options: ShareOptions,
+        key: str,
+        *,
+        in_cut: bool = False,
+    ) -> None:
+        self._runtime = runtime
+        self._log = log
+        self._committer = committer
+        self._options = options
+        self._key = key
+        self.route = route
+        self.in_cut = in_cut
+        self.staged: list[Row] = []
+        self.outbox = Outbox(committer.store, key, options.outbox_bytes, send_early=not in_cut)
+        self.sender = Sender(
+            log,
+            route,
+            runtime.identity.tag,
+            self.outbox,
+            lambda: log.declare(route, options.contract, options.retention, options.token),
+        )
+
+    def stage(self, events: int) -> bool:
+        """Return True: nothing waits to be sealed."""
+        return True
+
+    def add(self, frames: list[bytes], events: int = 0) -> None:
+        """Queue the frames of a batch for the disk and the broker."""
+        self.staged.append(self.outbox.add(frames, events, self._runtime.clock.now_ms()))
+        self._committer.wake()
+
+    async def append(self, batch: Batch, envelope: Envelope) -> None:
+        """Seal and queue a batch. Return when the broker has it. If the call is cancelled or fails, it may still be sent.
+
+        :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full
+        :raises GrantDenied: if this node does not own the route any more
+        """
+        outbox = self.outbox
+        await outbox.until(lambda: not outbox.is_full or self._committer.error or self.refusal)
+        if outbox.is_full and (error := self._committer.error or self.refusal):
+            raise error.with_traceback(None)
+        stamp = await self._log.wait_for_stamp(self.route)
+        self.add(self._log.seal(self.route, batch, stamp, envelope), batch.count)
+        last = outbox.last
+        await outbox.until(lambda: outbox.sent >= last or self.refusal)
+        if outbox.sent < last and (error := self.refusal):
+            raise error.with_traceback(None)
+
+    @property
+    def refusal(self) -> MeshfoldError | None:
+        """The sender's error, unless waiting is enough to end it."""
+        error = self.sender.error
+        return error if error and (not error.retryable or error.fields.get("because") == "full") else None
+
+    async def attempt(self, what: str, work: Callable[[], Awaitable[object]]) -> MeshfoldError | None:
+        """Do some work. Return its error, which is also shown as a problem of the node."""
+        try:
+            await work()
+        except MeshfoldError as error:
+            self._runtime.problems.report(f"{what} {self._key}", f"{what} of {self.route.text}: {error}")
+            return error
+        self._runtime.problems.clear(f"{what} {self._key}")
+        return None
+
+    async def run(self, each_round: Callable[[], Awaitable[object]] | None = None) -> None:
+        """Send, confirm and evict the rows of the open outbox, until cancelled."""
+        await first_of(self.sender.run(), self._maintain(each_round))
+
+    async def _maintain(self, each_round: Callable[[], Awaitable[object]] | None) -> None:
+        runtime, outbox = self._runtime, self.outbox
+        grants = set(runtime.grants)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(IDLE_S):
+                    await outbox.until(lambda: outbox.confirmed < outbox.last)
+            await asyncio.sleep(CONFIRM_S)
+            if grants != (grants := set(runtime.grants)):
+                self.sender.verify_soon()
+            if each_round is not None:
+                await each_round()
+            await self.attempt("confirmation", self.sender.confirm)
+            await self.attempt("outbox", self._tidy)
+            if why := self.sender.error or (outbox.is_full and "its outbox is full"):
+                runtime.problems.report(f"sending {self._key}", f"{self.route.text} is not stored: {why}")
+            else:
+                runtime.problems.clear(f"sending {self._key}")
+
+    async def _tidy(self) -> None:
+        if self._options.contract != "latest":
+            await self.outbox.evict(self._options.retention, self._runtime.clock.now_ms())
+        await self.outbox.save()
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """Batches that are `unsent` and `unconfirmed`, `entries` that were stored, events that were `refilled`, and bytes."""
+        outbox = self.outbox
+        return {
+            "refilled": self.sender.refilled,
+            "unsent": outbox.last - outbox.sent,
+            "unconfirmed": outbox.last - outbox.confirmed,
+            "entries": self.sender.entries,
+            "outbox_bytes": outbox.size_bytes,
+            "outbox_limit_bytes": outbox.limit_bytes,
+        }
+
+    async def close(self) -> None:
+        """Save how far the rows were sent. Call it after `run` has ended."""
+        for what in ("sending", "confirmation", "snapshot", "token"):
+            self._runtime.problems.clear(f"{what} {self._key}")
+        if self.outbox.is_open:
+            await self.attempt("outbox", self.outbox.save)
+        self.outbox.notify()
