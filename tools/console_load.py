@@ -1,21 +1,40 @@
-"""Measure the processor time of `meshfold ui` and of the browser, with the map of a large mesh open. Prints one JSON document."""
+"""Measure the processor time of `meshfold ui` and of the browser, with a view of a large mesh open. Prints one JSON document."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import contextlib
+import itertools
 import json
 import os
+import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import psutil
 from meshfold.core import Schema, route
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.mesh.cli.console.survey import WATCH_S
 from meshfold.mesh.local import LocalMesh
+from playwright.async_api import Page
 from screenshots import WAIT_MS, chromium, visit
+
+#: The page parses one JSON line for each update.
+COUNT_UPDATES = """() => {
+  const parse = JSON.parse;
+  window.ages = [];
+  JSON.parse = (text) => {
+    const line = parse(text);
+    const shown = [...document.querySelectorAll(".age")].slice(0, 10);
+    if (line.set?.now) ages.push(Math.max(0, ...shown.map((age) => age.dataset.seconds)));
+    return line;
+  };
+}"""
 
 
 def say(step: str) -> None:
@@ -23,27 +42,54 @@ def say(step: str) -> None:
     sys.stderr.write(f"{time.strftime('%X')} {step}\n")
 
 
-async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, count: int, routes: int) -> None:
-    """Start nodes that form a tree. Each route has one event and one reader."""
-    names = ["hub", *(f"node-{number:02}" for number in range(1, count))]
+async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argparse.Namespace) -> None:
+    """Start nodes that form a tree. Each route has one reader, and the routes get events in turn."""
+    names = ["hub", *(f"node-{number:02}" for number in range(1, options.nodes))]
     nodes = [await stack.enter_async_context(mesh.node(name)) for name in names]
-    for number in range(routes):
-        place = 1 + number % (count - 1)
+    publishers: list[Callable[[float], object]] = []
+    for number in range(options.routes):
+        place = 1 + number % (options.nodes - 1)
         one = route(names[place], "load", f"r{number}", schema=Schema.float())
         nodes[place].share(one)
-        nodes[place].graph.publish(one, 1.0)
-        nodes[(place - 1) // 5].read(one)
+        publishers.append(partial(nodes[place].graph.publish, one))
+        publishers[-1](1.0)
+        nodes[(place - 1) // options.fan_in].read(one)
         if place == 1:
             await asyncio.sleep(0.1)
 
+    async def keep_publishing() -> None:
+        for publish in itertools.cycle(publishers):
+            publish(time.monotonic())
+            await asyncio.sleep(0.02)
 
-async def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
-    """Return the updates per second, and the shares of a core in percent."""
+    stack.push_async_callback(end_jobs, [asyncio.create_task(keep_publishing())])
+
+
+async def sample(page: Page, console: psutil.Process, seconds: int) -> dict[str, float]:
+    """Return the shares of a core in percent, the updates per second, and the median age of the oldest figure at the top of the page."""
+    browser = [one for one in psutil.Process().children(recursive=True) if "chrom" in one.name()]
+    await page.evaluate("ages.length = 0")
+    begun = time.monotonic()
+    for process in (console, *browser):
+        process.cpu_percent()
+    await asyncio.sleep(seconds)
+    shares = console.cpu_percent(), sum(one.cpu_percent() for one in browser if one.is_running())
+    ages = await page.evaluate("ages")
+    return {
+        "console_percent": shares[0],
+        "browser_percent": round(shares[1], 1),
+        "updates_per_s": round(len(ages) / (time.monotonic() - begun), 1),
+        "age_s": statistics.median(ages),
+    }
+
+
+async def measure(folder: Path, options: argparse.Namespace) -> dict[str, dict[str, float]]:
+    """Return the figures of each view."""
     os.environ["MESHFOLD_CONTEXTS"] = str(folder / "contexts")
     async with contextlib.AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()
         say("starting the nodes")
-        await fill(stack, stack.enter_context(LocalMesh(folder / "state")), options.nodes, options.routes)
+        await fill(stack, stack.enter_context(LocalMesh(folder / "state")), options)
         say("starting the console")
         ui = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "meshfold.mesh", "ui", "--json", stdout=asyncio.subprocess.PIPE
@@ -54,30 +100,23 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]
         await visit(page, json.loads(await ui.stdout.readline())["url"])
         say("waiting for all routes")
         await page.get_by_text(f"{options.routes:,}", exact=True).first.wait_for(timeout=WAIT_MS)
-        say("measuring")
-        # The page parses one JSON line for each update.
-        await page.evaluate(
-            "window.updates = 0; const parse = JSON.parse; JSON.parse = (text) => (updates++, parse(text)); 0"
-        )
-        browser = [one for one in psutil.Process().children(recursive=True) if "chrom" in one.name()]
-        console, begun = psutil.Process(ui.pid), time.monotonic()
-        for process in (console, *browser):
-            process.cpu_percent()
-        await asyncio.sleep(options.seconds)
-        found = {
-            "console_percent": console.cpu_percent(),
-            "browser_percent": round(sum(one.cpu_percent() for one in browser if one.is_running()), 1),
-            "updates_per_s": round(await page.evaluate("updates") / (time.monotonic() - begun), 1),
-        }
-        if options.picture:
-            await page.screenshot(path=options.picture, full_page=True)
+        await page.evaluate(COUNT_UPDATES)
+        found: dict[str, dict[str, float]] = {}
+        for view in options.view or ["map"]:
+            say(f"measuring {view}")
+            await visit(page, f"{page.url.partition('#')[0]}#/{view}")
+            await asyncio.sleep(WATCH_S)  # until the console has forgotten the previous view
+            found[view] = await sample(page, psutil.Process(ui.pid), options.seconds)
+            if options.pictures:
+                await page.screenshot(path=options.pictures / f"{view.partition('/')[0]}.png")
         return found
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    for option, default in (("--nodes", 30), ("--routes", 2000), ("--seconds", 20)):
+    for option, default in (("--nodes", 30), ("--routes", 2000), ("--fan-in", 5), ("--seconds", 20)):
         parser.add_argument(option, type=int, default=default)
-    parser.add_argument("--picture", help="also write a screenshot to this file")
+    parser.add_argument("--pictures", type=Path, help="also write screenshots to this folder")
+    parser.add_argument("--view", action="append", help="such as map, routes or route/node-01/load/r0")
     with tempfile.TemporaryDirectory() as temporary:
         sys.stdout.write(json.dumps(asyncio.run(measure(Path(temporary), parser.parse_args()))) + "\n")

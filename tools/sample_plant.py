@@ -14,13 +14,14 @@ from pathlib import Path
 from unittest import mock
 
 from meshfold.core import Schema, key, mean, route, value
-from meshfold.core.actors import Network, actor
+from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import GrantDenied
+from meshfold.core.errors import GrantDenied, NotLeader
 from meshfold.mesh import Node
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.telemetry import TelemetrySettings
 
 #: The machine that each node pretends to run on.
 HOSTS = {
@@ -37,6 +38,7 @@ load = route("press-1", "hydraulics", "load", schema=Schema.float("kN"))
 wind = route("weather", "roof", "wind", schema=Schema.float(), secrecy="none")
 means = route("monitor", "thermal", "mean", schema=Schema.float("Celsius"))
 alarm = route("panel", "thermal", "too-hot", schema=Schema.bool())
+TRACED = ("kiln-7", "monitor", "panel")
 READS = {"monitor": (celsius, load), "archive": (load, wind), "panel": (means,), "hub": (means,)}
 
 
@@ -64,14 +66,17 @@ async def running_plant(folder: Path) -> AsyncGenerator[Plant]:
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, MESHFOLD_CONTEXTS=str(folder / "contexts")))
         plant = Plant(stack.enter_context(LocalMesh(folder / "state", name="plant")), {}, [])
+        assert plant.mesh.context is not None
         for name, host in HOSTS.items():
             with mock.patch("socket.gethostname", return_value=host):
-                plant.nodes[name] = await stack.enter_async_context(plant.mesh.node(name))
+                tracing = TelemetrySettings(on=name in TRACED, roots_per_s=None)
+                plant.nodes[name] = await stack.enter_async_context(
+                    Node(name, plant.mesh.context, telemetry=tracing)
+                )
         wire(plant.nodes)
         pair_parts(stack.enter_context(Network(plant.nodes["archive"].graph, "quality")))
         jobs = [asyncio.create_task(work(plant.nodes)) for work in (measure, lead)]
         stack.push_async_callback(end_jobs, jobs)
-        assert plant.mesh.context is not None
         operator = await stack.enter_async_context(Node("operator", plant.mesh.context, quiet=True))
         console = serve(operator, listen_on("127.0.0.1:0"), plant.links.append)
         plant.links.append(await stack.enter_async_context(console))
@@ -96,7 +101,7 @@ def wire(nodes: dict[str, Node]) -> None:
 
 
 def pair_parts(net: Network) -> None:
-    """Start a network in which three masses wait for their volumes."""
+    """Start a network in which three masses wait for their volumes, and two parts for a printer that has failed."""
 
     @actor
     def calibrate(raw: float) -> float:
@@ -106,12 +111,20 @@ def pair_parts(net: Network) -> None:
     def density(mass: float, volume: float) -> float:
         return mass / volume
 
+    @actor
+    def label(part: float) -> None:
+        raise OSError("the printer has no paper")
+
     for name, kind in (("scale", calibrate), ("scanner", calibrate), ("density", density)):
         net.add(name, kind)
     net.connect("scale.out", "density.mass")
     net.connect("scanner.out", "density.volume")
+    net.add("good", template("branch", when="value > 0.5"))
+    net.add("label", label, run="thread", on_failure=Stop())
+    net.connect("density.out", "good.in")
+    net.connect("good.yes", "label.part")
     net.start()
-    for port in ("scanner.raw", *["scale.raw"] * 4):
+    for port in ["scanner.raw"] * 2 + ["scale.raw"] * 5:
         net.publish(port, 2.5)
 
 
@@ -129,6 +142,8 @@ async def measure(nodes: dict[str, Node]) -> None:
 
 
 async def lead(nodes: dict[str, Node]) -> None:
-    """Let the monitor lead the line."""
-    async with nodes["monitor"].election("line-7").lead(lease=30.0):
-        await asyncio.Event().wait()
+    """Let the monitor lead the line, and again whenever it had to step down."""
+    while True:
+        with contextlib.suppress(NotLeader):
+            async with nodes["monitor"].election("line-7").lead(lease=30.0) as lease:
+                await lease.ended()

@@ -17,9 +17,11 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 from meshfold.mesh.cli.console.api import STATIC
 from meshfold.mesh.cli.console.listener import listen_on
+from meshfold.mesh.cli.console.schedule import PERIODS_S, STEP_S, Schedule
 from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.cli.voters import ask_voters
 from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.flow_totals import totals_of
 from waiting import WAIT_S, until
 
 counts, secret = (route("hub", "line", name, schema=Schema.int()) for name in ("counts", "secret"))
@@ -94,13 +96,14 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
         )
         assert grant["capabilities"][0]["actions"] == "META_READ|PAYLOAD_OPEN"
         async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as survey:
-            seen = await survey(lambda found: {"mesh", "catalog/hub"} <= found.keys())
+            seen = await survey(lambda found: {"mesh", "catalog/hub", "totals/hub"} <= found.keys())
             assert counts.text in str(seen) and secret.text not in str(seen)
-            assert not seen["mesh"]["administers"]
+            assert not seen["mesh"]["administers"] and seen["totals/hub"]["shared"] == 1
             async with feed(client, "route", secret.text) as values:
                 assert list(await values(bool)) == ["error"]
             revoke = f"api/actions/revoke?of={grant['id']}"
             assert (await client.post(revoke)).status_code == 403
+            assert (await client.post("api/actions/step-down?of=control")).status_code == 403
             hub.graph.publish(counts, 2**60 + 1)
             async with feed(client, "route", counts.text) as values:
                 assert (await values(lambda found: found["latest"]))["latest"][0]["value"] == str(2**60 + 1)
@@ -121,6 +124,42 @@ async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> No
 
         await visit(1)
         await visit(2)
+
+
+async def test_what_a_page_shows_is_asked_for_without_the_rest(mesh: LocalMesh) -> None:
+    async with (
+        mesh.node("hub") as hub,
+        mesh.node("panel") as panel,
+        console(mesh, "operator") as (client, _, _),
+        feed(client, "mesh") as survey,
+    ):
+        for one in (counts, secret):
+            await hub.share(one).ready(WAIT_S)
+            await panel.read(one).ready(WAIT_S)
+            hub.graph.publish(one, 1)
+        seen = await survey(lambda found: len(found.get("flow/panel", {}).get("routes", ())) == 2)
+        while "watched/panel" not in seen or seen.get("totals/panel", {}).get("routes") != 2:
+            await client.get("api/feeds/watch", params={"of": f"map {counts.text}"})
+            await survey(bool)
+        assert [row["route"] for row in seen["watched/panel"]["routes"]] == [counts.text]
+        assert seen["watched/panel"]["at"] <= seen["now"] and "watched/hub" not in seen
+
+
+def test_watched_parts_stay_fresh_in_a_large_mesh_and_none_is_left_out() -> None:
+    schedule, watched = Schedule(), {("watched", "1"): STEP_S, ("watched", "2"): STEP_S}
+    schedule.asked = {(kind, str(node)): 0.0 for kind in PERIODS_S for node in range(30)}
+    for step in range(1, 700):
+        due = schedule.due(step * STEP_S, watched, busy={("flow", "0")})
+        assert watched.keys() <= set(due) and len(due) <= 3
+        schedule.asked |= dict.fromkeys(due, step * STEP_S)
+    assert [part for part, at in schedule.asked.items() if not at] == [("flow", "0")]
+
+
+def test_totals_count_the_rate_of_a_route_once() -> None:
+    row = {"route": "a/b/c", "rate_hz": 10.0, "pending": 1, "dropped": {"late": 2}, "unexplained": 0}
+    totals = totals_of([row | {"producer_name": name, "ended": name == "old"} for name in ("a", "b", "old")])
+    assert (totals["rate_hz"], totals["pending"], totals["lost"]) == (10.0, 3, 6)
+    assert totals["producers"] == {name: {"routes": 1, "rate_hz": 5.0, "pending": 1} for name in "ab"}
 
 
 async def test_why_names_the_route_of_an_event_that_is_no_longer_retained(mesh: LocalMesh) -> None:

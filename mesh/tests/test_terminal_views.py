@@ -1,4 +1,4 @@
-"""The live views of `up` and `top` on small and large terminals."""
+"""The views of `up`, `top` and `status` on small and large terminals."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from meshfold.mesh.cli.status import screen_of as status_screen
 from meshfold.mesh.cli.top import screen_of
 from meshfold.mesh.up import render
 from rich.console import Console
@@ -45,3 +46,21 @@ def test_a_view_fits_and_keeps_what_matters(view: Callable[..., Any], width: int
     assert "9 unexplained" in text and "more rows" in text
     assert "7d21" not in text and "\x1b" not in text
     assert width < 200 or (str(ROW["route"]) in text and "overflow_oldest 68" in text)
+
+
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (200, 50)])
+def test_the_status_of_thirty_nodes_fits_with_its_problems(width: int, height: int) -> None:
+    names = [f"gateway-{number:02}" for number in range(30)]
+    problem = "press-1 is silent: check its process and its network; if it is gone for good: `meshfold node retire press-1`"
+    document = {
+        "mesh": "plant",
+        "nodes": [{"name": name, "id": "7d6749f97f635f79", "pid": 4242} for name in names],
+        "groups": [{"group": "control", "leader": names[0], "term": 4, "voters": names[:5]}],
+        "problems": [problem] * 3,
+        "silent": ["press-1: no answer"],
+    }
+    lines = status_screen(document, width, height)
+    text = " ".join(map(str.strip, lines))
+    assert len(lines) < height and max(map(len, lines)) <= width
+    assert all(part in text for part in (*names, problem, "leader gateway-00"))
+    assert ("pid 4242" in text) == (height == 50)

@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-__all__ = ("Watch", "screen", "watch_mesh")
+__all__ = ("Watch", "all_rows", "screen", "watch_mesh")
 
 _QUERIES: Final = ("topology", "buffer_stats")
 #: Pages of one answer that are read from a node.
@@ -72,7 +72,7 @@ class Watch:
             silent += everyone.silent
             for name, page in everyone.answers.items():
                 try:
-                    rows.setdefault(name, []).extend(await _all_rows(node, name, query, page))
+                    rows.setdefault(name, []).extend(await all_rows(node, name, query, page))
                 except MeshfoldError as error:
                     silent.append(f"{name}: {error}")
         return self._sample(rows, silent)
@@ -94,7 +94,8 @@ class Watch:
         return {"actors": actors, "silent": sorted(set(silent))}
 
 
-async def _all_rows(node: Any, name: str, query: str, page: dict[str, Any]) -> list[Any]:
+async def all_rows(node: Any, name: str, query: str, page: dict[str, Any]) -> list[Any]:
+    """Return the rows of the first page of a node's answer, and of all further ones."""
     rows = list(page["rows"])
     for _ in range(PAGES_MAX):
         if not page.get("next"):

@@ -13,7 +13,7 @@ from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.subjects import GROUP
 
-__all__ = ("status",)
+__all__ = ("screen_of", "status")
 
 
 @on_mesh
@@ -23,7 +23,7 @@ def status(call: Call) -> None:
     Example: meshfold status
     """
     document = call.run(_status, needs_keys=False)
-    call.emit(document, _wrapped if sys.stdout.isatty() else _lines)
+    call.emit(document, _on_screen if sys.stdout.isatty() else _lines)
     control = next(group for group in document["groups"] if group["group"] == GROUP)
     holds = control["leader"] is not None and not document["problems"]
     raise typer.Exit(exit_code(document["silent"], holds=holds))
@@ -48,12 +48,17 @@ async def _status(node: Any) -> dict[str, Any]:
     }
 
 
-def _wrapped(document: dict[str, Any]) -> list[str]:
-    """Return the lines, broken between words at the width of the terminal."""
-    wrapper = textwrap.TextWrapper(
-        shutil.get_terminal_size().columns, subsequent_indent="  ", break_on_hyphens=False
-    )
-    return [part for line in _lines(document) for part in wrapper.wrap(line)]
+def screen_of(document: dict[str, Any], width: int, height: int) -> list[str]:
+    """Return the lines for a terminal, broken between words. If they are too many, nodes get only their names. Problems are last."""
+    wrapper = textwrap.TextWrapper(width, subsequent_indent="  ", break_on_hyphens=False)
+    lines, nodes = _lines(document), document["nodes"]
+    if sum(len(wrapper.wrap(line)) for line in lines) >= height:
+        lines[1 : 1 + len(nodes)] = [f"nodes ({len(nodes)}): {', '.join(node['name'] for node in nodes)}"]
+    return [part for line in lines for part in wrapper.wrap(line)]
+
+
+def _on_screen(document: dict[str, Any]) -> list[str]:
+    return screen_of(document, *shutil.get_terminal_size())
 
 
 def _lines(document: dict[str, Any]) -> list[str]:

@@ -18,6 +18,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.flow_totals import totals_of
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.short_values import short_event
@@ -183,12 +184,16 @@ class NodeHandlers:
     async def flow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `flow`: the accounting of every route that this node reads and whose metadata the sender may read.
 
-        With `values` it has the latest values as text, for routes that the sender may open.
+        With `values` it has the latest values as text, for routes that the sender may open. With `only`, a text of routes and
+        spaces, it may leave out the others. With `totals` it has their sums instead of the rows, and the number of `shared` routes.
         """
         self._require_any_grant(sender)
         self._receiver.note_silent()
         rows: list[dict[str, Any]] = []
+        only = set(str(args.get("only", "")).split())
         for bridge in self._bridges.readers():
+            if only and bridge.route.text not in only:
+                continue
             if not self._may(sender, Action.META_READ, bridge.route.addr):
                 continue
             found = [{**row, **self._producer(row)} for row in bridge.flow(self._runtime.name)]
@@ -199,6 +204,11 @@ class NodeHandlers:
         may_read = self._may_read(sender)
         for term in self._failover.terms():
             rows += [row | self._producer(row) for row in term.flow() if may_read(row["route"])]
+        if args.get("totals"):
+            shared = sum(
+                self._may(sender, Action.META_READ, one.route.addr) for one in self._bridges.outgoing.values()
+            )
+            return {"routes": [], "totals": totals_of(rows), "shared": shared}
         return {"routes": rows, "unexplained": sum(abs(row["unexplained"]) for row in rows)}
 
     def _producer(self, row: dict[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ allow. `Requester.ask` checks every answer.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
 import msgspec
@@ -20,6 +21,9 @@ __all__ = ("ABOUT_ROUTES", "FORMS", "check_answer")
 
 #: Maximum depth of nested causes. `why` itself follows fewer.
 CAUSES_DEPTH_MAX: Final = 64
+#: Parsed routes that are kept: a live view gets the same ones in every answer.
+ADDRESSES_MAX: Final = 8192
+_address = lru_cache(ADDRESSES_MAX)(Address.parse)
 
 
 class _Member(TypedDict):
@@ -86,7 +90,24 @@ class _FlowRow(TypedDict):
     latency_ms: dict[str, float]
 
 
-class _Flow(TypedDict):
+class _Traffic(TypedDict):
+    routes: int
+    rate_hz: float
+    pending: int
+
+
+class _Totals(_Traffic):
+    lost: int
+    unexplained: int
+    producers: dict[str, _Traffic]
+
+
+class _Summed(TypedDict, total=False):
+    totals: _Totals
+    shared: int
+
+
+class _Flow(_Summed):
     routes: list[_FlowRow]
 
 
@@ -258,7 +279,7 @@ def _needed(command: str, row: Mapping[str, Any]) -> Iterable[Action]:
 def _has_grant(book: GrantBook, sender: Identity, route: str, needed: Iterable[Action]) -> bool:
     """Whether the sender has a grant with one of the actions."""
     try:
-        address = Address.parse(route)
+        address = _address(route)
     except WiringError:
         return False
     return any(book.decide(sender.tag, action, address).allowed for action in needed)

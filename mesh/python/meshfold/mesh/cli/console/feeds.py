@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 from meshfold.mesh.cli.console.route_feed import RouteFeed
-from meshfold.mesh.cli.console.survey import STEP_S, Survey
+from meshfold.mesh.cli.console.schedule import STEP_S, pause_after
+from meshfold.mesh.cli.console.survey import Document, Survey
 from meshfold.mesh.cli.grants import revoke_grant
+from meshfold.mesh.cli.network_watch import all_rows
 from meshfold.mesh.cli.trace import find_spans
 from meshfold.mesh.cli.voters import ask_voters
 from meshfold.mesh.node import Node
 
 __all__ = ("ACTIONS", "Feed", "feeds_of")
 
-Document = dict[str, Any]
 #: Yields the current document about a subject, such as a route, until the page leaves or nothing more can change.
 Feed = Callable[[str], AsyncGenerator[Document]]
 ROWS_MAX: Final = 1000
@@ -26,26 +28,34 @@ def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
     """Return the feeds by name."""
     return {
         "mesh": lambda _: _mesh(survey),
+        "watch": partial(_watch, survey),
         "route": RouteFeed(node),
         "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
         "why": partial(_why, node),
         "grants": lambda _: _every(3.0, partial(ask_voters, node, "grants")),
         "refusals": lambda _: _every(5.0, partial(node.query, "refusals")),
-        "graph": lambda name: _every(1.0, partial(_graph, node, name)),
+        "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
     }
 
 
 async def _every(seconds: float, ask: Callable[[], Awaitable[Document]]) -> AsyncGenerator[Document]:
     while True:
-        yield await ask()
-        await asyncio.sleep(seconds)
+        document = await ask()
+        yield document
+        await asyncio.sleep(max(seconds, pause_after(len(document.get("rows", ())))))
 
 
 async def _mesh(survey: Survey) -> AsyncGenerator[Document]:
     while True:
         survey.step()
-        yield dict(survey.parts)
-        await asyncio.sleep(STEP_S)
+        yield survey.parts | {"now": time.monotonic()}
+        await asyncio.sleep(STEP_S - time.monotonic() % STEP_S)
+
+
+async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
+    """This feed ends at once, because a browser opens only six connections to a server."""
+    survey.watch(subjects.split())
+    yield {}
 
 
 async def _credit(node: Node, subject: str) -> Document:
@@ -60,9 +70,10 @@ async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
 
 
 async def _graph(node: Node, name: str) -> Document:
-    topology = await node.query("topology", node=name, limit=ROWS_MAX)
-    edges = await node.query("buffer_stats", node=name, limit=ROWS_MAX)
-    return {"rows": topology["rows"] + edges["rows"], "cut": bool(topology.get("next") or edges.get("next"))}
+    rows: list[Any] = []
+    for query in ("topology", "buffer_stats"):
+        rows += await all_rows(node, name, query, await node.query(query, node=name, limit=ROWS_MAX))
+    return {"rows": rows}
 
 
 #: The changes that a page can ask the voters for. They refuse without a grant with KEY_ADMIN.

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from meshfold.core import Action, Event, Route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.cli.console.survey import STEP_S
+from meshfold.mesh.cli.console.schedule import STEP_S
 from meshfold.mesh.cli.routes import find_route
 from meshfold.mesh.node import Node
 

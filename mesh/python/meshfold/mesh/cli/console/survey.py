@@ -1,40 +1,47 @@
 """The latest answers of all nodes, shared by all open pages.
 
-A new node is asked everything at once. After that each step sends one query, the one that has waited longest. So the cost does not grow
-with the number of nodes; the age of the answers does. Without an open page there are no steps.
+A new node is asked everything at once. After that the schedule chooses the queries of each step. Without an open page there are no steps.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.cli.checks import DISK_BYTES_MIN
+from meshfold.mesh.cli.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
+from meshfold.mesh.cli.console.sites import site_of, site_problems
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.flow_totals import totals_of
 from meshfold.mesh.runtime.authorization import administers
 from meshfold.security import Identity
 
-__all__ = ("STEP_S", "Survey")
+__all__ = ("Document", "Survey")
 
-STEP_S: Final = 0.2
+Document = dict[str, Any]
+
 ASK_S: Final = 5.0
 #: How often the voters are asked for the members and the leaders.
 VOTERS_S: Final = 2.0
 #: After such a pause, all answers are too old to be shown.
 PAUSE_S: Final = 10.0
-#: How many times longer than `flow` each query waits.
-PERIODS: Final = {"flow": 1, "status": 4, "catalog": 4}
+#: A page repeats what it shows, and the survey forgets it after this time.
+WATCH_S: Final = 5.0
+WATCHED_MAX: Final = 256
+#: The period of what is expensive to answer and changes slowly, while a page shows it.
+SLOW_S: Final = 1.0
 
 
 class Survey:
-    """Keeps `parts` up to date: `mesh`, and `COMMAND/NODE` for each answer. A part is replaced, never changed."""
+    """Keeps `parts` up to date: `mesh`, and `KIND/NODE` for each answer, with its time `at`. A part is replaced, never changed."""
 
     def __init__(self, node: Node) -> None:
         self.parts: dict[str, Any] = {}
@@ -42,16 +49,26 @@ class Survey:
         self._requester = node.session.requester
         self._discovery = node.session.discovery
         self._members: dict[str, Identity] = {}
-        self._asked: dict[tuple[str, str], float] = {}
-        self._jobs: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self._errors: dict[tuple[str, str], str] = {}
+        self._kinds = {
+            "totals": self._totals,
+            "status": self._status,
+            "flow": self._flow,
+            "watched": self._watched_flow,
+            "catalog": self._catalog,
+            "link": self._link,
+        }
+        self._schedule = Schedule()
+        self._shown: dict[str, float] = {}
+        self._reads: dict[str, frozenset[str]] = {}
+        self._jobs: dict[Part, asyncio.Task[None]] = {}
+        self._errors: dict[Part, str] = {}
         self._silent: list[str] = []
         self._stepped = self._listed = float("-inf")
 
     def step(self) -> None:
         """Send the queries that are due. More than one call in `STEP_S` has no effect."""
         now = time.monotonic()
-        if now - self._stepped < STEP_S * 0.9:
+        if now // STEP_S == self._stepped // STEP_S:
             return
         if now - self._stepped > PAUSE_S:
             self._keep_members({})
@@ -60,27 +77,48 @@ class Survey:
         if now - self._listed >= VOTERS_S:
             self._listed = now
             self._start(("members", ""), self._list_members)
-        elif idle := self._asked.keys() - self._jobs.keys():
-            self._ask(*max(idle, key=lambda key: (now - self._asked[key]) / PERIODS[key[0]]))
+        self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
+        for part in self._schedule.due(now, dict(self._watched()), self._jobs):
+            self._ask(*part)
+
+    def watch(self, subjects: Sequence[str]) -> None:
+        """Prefer what a page shows for the next `WATCH_S` seconds: `map`, `health`, or routes."""
+        shown = self._shown | dict.fromkeys(subjects, time.monotonic())
+        self._shown = dict(heapq.nlargest(WATCHED_MAX, shown.items(), key=lambda item: item[1]))
+
+    def _watched(self) -> Iterator[tuple[Part, float]]:
+        for name, routes in self._reads.items():
+            if routes and "map" in self._shown:
+                yield ("totals", name), pause_after(len(routes))
+            if not routes.isdisjoint(self._shown):
+                yield ("watched", name), STEP_S
+            if "health" in self._shown:
+                yield ("status", name), SLOW_S
+            if "map" in self._shown and f"link/{name}" in self.parts:
+                yield ("link", name), SLOW_S
 
     async def close(self) -> None:
         """Cancel the open queries."""
         await end_jobs(list(self._jobs.values()))
 
-    def _start(self, key: tuple[str, str], work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _start(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if key not in self._jobs:
             self._jobs[key] = asyncio.create_task(self._run(key, work))
             self._jobs[key].add_done_callback(lambda _: self._jobs.pop(key))
 
-    async def _run(self, key: tuple[str, str], work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        before = self._errors.get(key)
+    async def _run(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        before, first = self._errors.get(key), "/".join(key) not in self.parts
         try:
             await work()
-            self._errors.pop(key, None)
+            if self._errors.pop(key, None):  # the node is back
+                for other in self._errors.keys() & {(kind, key[1]) for kind in PERIODS_S}:
+                    self._ask(*other)
         except MeshfoldError as error:
-            self._errors[key] = str(error)
+            if key[0] != "watched":  # nobody may ask for that again, so its error would stay
+                self._errors[key] = str(error)
             self.parts.pop("/".join(key), None)
-        if key[0] in ("members", "status") or before != self._errors.get(key):
+        changed = key[0] == "status" and (first or self.parts.get("/".join(key), {}).get("groups"))
+        if key[0] == "members" or changed or before != self._errors.get(key):
             self._summarize()
 
     async def _list_members(self) -> None:
@@ -92,45 +130,81 @@ class Survey:
         else:
             self._members |= members
         for name in self._members:
-            for command in PERIODS:
-                if (command, name) not in self._asked:
-                    self._ask(command, name)
+            for kind in PERIODS_S:
+                if (kind, name) not in self._schedule.asked and (kind != "link" or name.startswith("link-")):
+                    self._ask(kind, name)
         for voter in voters:
             self._ask("status", voter.name)
 
     def _keep_members(self, members: dict[str, Identity]) -> None:
         self._members = members
-        for key in [key for key in self._asked if key[1] not in members]:
-            del self._asked[key]
+        for key in [key for key in self._schedule.asked if key[1] not in members]:
+            del self._schedule.asked[key]
+            self._reads.pop(key[1], None)
             self._errors.pop(key, None)
             self.parts.pop("/".join(key), None)
             if key in self._jobs:
                 self._jobs[key].cancel()
 
-    def _ask(self, command: str, name: str) -> None:
-        self._asked[command, name] = time.monotonic()
-        self._start((command, name), partial(self._query, command, self._members[name]))
+    def _ask(self, kind: str, name: str) -> None:
+        self._schedule.asked[kind, name] = time.monotonic()
+        self._start((kind, name), partial(self._query, kind, self._members[name]))
 
-    async def _query(self, command: str, member: Identity) -> None:
+    async def _query(self, kind: str, member: Identity) -> None:
+        key, begun = f"{kind}/{member.name}", time.monotonic()
+        if answer := await self._kinds[kind](member):
+            self.parts[key] = answer | {"at": begun}
+        else:
+            self.parts.pop(key, None)
+
+    async def _status(self, member: Identity) -> Document:
         begun_ms = time.time_ns() // 1_000_000
-        answer = await self._requester.ask(member, command, {}, ASK_S)
-        if command == "status":
-            answer["ahead_ms"] = -ahead_ms(begun_ms, answer["now_ms"], time.time_ns() // 1_000_000)
-        elif command == "catalog":
-            answer = {"routes": [row for row in answer["routes"] if row["direction"] == "share"]}
-        self.parts[f"{command}/{member.name}"] = answer
+        answer = await self._requester.ask(member, "status", {}, ASK_S)
+        answer.pop("members", None)
+        return answer | {"ahead_ms": -ahead_ms(begun_ms, answer["now_ms"], time.time_ns() // 1_000_000)}
+
+    async def _catalog(self, member: Identity) -> Document:
+        answer = await self._requester.ask(member, "catalog", {}, ASK_S)
+        return {"routes": [row for row in answer["routes"] if row["direction"] == "share"]}
+
+    async def _flow(self, member: Identity) -> Document:
+        answer = await self._requester.ask(member, "flow", {}, ASK_S)
+        self._reads[member.name] = frozenset(row["route"] for row in answer["routes"])
+        return answer
+
+    async def _watched_flow(self, member: Identity) -> Document:
+        only = " ".join(self._reads[member.name].intersection(self._shown))
+        return await self._requester.ask(member, "flow", {"only": only}, ASK_S)
+
+    async def _totals(self, member: Identity) -> Document:
+        answer = await self._requester.ask(member, "flow", {"totals": True}, ASK_S)
+        # Earlier versions answer with all rows.
+        totals = (answer.get("totals") or totals_of(answer["routes"])) | {"shared": answer.get("shared")}
+        if _shape(totals) != _shape(self.parts.get(f"totals/{member.name}", totals)):
+            for kind in ("flow", "catalog"):
+                self._schedule.expire((kind, member.name))
+        return totals
+
+    async def _link(self, member: Identity) -> Document:
+        try:
+            answer = await self._requester.ask(member, "link", {}, ASK_S)
+        except ConfigError:
+            return {}  # the node has such a name, but runs no link
+        return site_of(answer, self.parts.get(f"link/{member.name}"), time.monotonic())
 
     def _summarize(self) -> None:
         runtime = self._runtime
         voters = [voter.name for voter in runtime.voters]
         answers = {name: found for name in self._members if (found := self.parts.get(f"status/{name}"))}
         unheard = [("status", name) for name in voters if name not in answers]
-        if any(key in self._asked and key not in self._errors for key in unheard):
+        if any(key in self._schedule.asked and key not in self._errors for key in unheard):
             return  # a voter that has not answered yet is no problem yet
         groups, problems = groups_of(answers, voters)
         errors = {name: error for (_, name), error in self._errors.items()}
         problems += [f"no answer from {name or 'the voters'}: {error}" for name, error in errors.items()]
         problems += [line for name, status in answers.items() for line in _machine_problems(name, status)]
+        sites = filter(None, (self.parts.get(f"link/{name}") for name in self._members))
+        problems += [line for site in sites for line in site_problems(site)]
         self.parts["mesh"] = {
             "name": runtime.context.mesh,
             "user": runtime.name,
@@ -141,6 +215,15 @@ class Survey:
             "groups": groups,
             "problems": sorted({*problems, *problems_of(answers, voters)}),
         }
+
+
+def _shape(totals: Document) -> object:
+    """What changes when a node begins or ends to share or read a route."""
+    return (
+        totals["shared"],
+        totals["routes"],
+        {name: one["routes"] for name, one in totals["producers"].items()},
+    )
 
 
 def _machine_problems(name: str, status: dict[str, Any]) -> list[str]:

@@ -2,6 +2,7 @@
 import { useEffect, useState } from "./vendor/preact.js";
 
 const RETRY_MS = 3000;
+const [LOOK_MS, WATCH_MS] = [500, 3000];
 const LOST = "The console does not answer. Is `meshfold ui` still running?";
 
 function send(path, subject, options, secret = localStorage.getItem("key")) {
@@ -77,4 +78,20 @@ export function useFeed(name, subject = "", onData = undefined) {
     return () => stop.abort();
   }, [name, subject, visible]);
   return state;
+}
+
+/** Keep figures fresh. `shown` returns what is on the screen: "map", "health", or routes. */
+export function useWatch(shown) {
+  useEffect(() => {
+    let told = { at: 0 };
+    const tell = () => {
+      const subjects = shown().join(" ");
+      if (document.hidden || (subjects === told.subjects && performance.now() - told.at < WATCH_MS)) return;
+      told = { subjects, at: performance.now() };
+      send("feeds/watch", subjects).then((response) => response.text()).catch(() => {}); // the feed of the mesh reports a lost server
+    };
+    const timer = setInterval(tell, LOOK_MS);
+    tell();
+    return () => clearInterval(timer);
+  }, []);
 }

@@ -10,7 +10,7 @@ const ROUTED_MAX = 80;
 
 function arrange(boxes, lines) {
   const graph = new graphlib.Graph({ compound: true });
-  graph.setGraph({ rankdir: "LR", nodesep: 34, edgesep: 16, ranksep: 48, marginx: 20, marginy: 24 });
+  graph.setGraph({ rankdir: "LR", nodesep: 34, edgesep: 16, ranksep: 66, marginx: 20, marginy: 24 });
   for (const { id, group } of boxes) {
     graph.setNode(`box ${id}`, { width: WIDTH, height: HEIGHT });
     if (group) graph.setNode(`group ${group}`, {}).setParent(`box ${id}`, `group ${group}`);
@@ -22,13 +22,13 @@ function arrange(boxes, lines) {
   return graph;
 }
 
-/** A smooth curve near the points, from the first to the last. */
+/** A smooth curve through the points, level at each of them. */
 function curve(points) {
-  const bends = points.slice(1, -1).map((at, place) => {
-    const next = points[place + 2];
-    return `Q${at.x},${at.y} ${(at.x + next.x) / 2},${(at.y + next.y) / 2}`;
+  const bends = points.slice(1).map((to, place) => {
+    const [from, middle] = [points[place], (points[place].x + to.x) / 2];
+    return `C${middle},${from.y} ${middle},${to.y} ${to.x},${to.y}`;
   });
-  return `M${points[0].x},${points[0].y}${bends.join("")}L${points.at(-1).x},${points.at(-1).y}`;
+  return `M${points[0].x},${points[0].y}${bends.join("")}`;
 }
 
 function drawLine(graph, line) {
@@ -39,11 +39,13 @@ function drawLine(graph, line) {
   const port = (box, near, side) => ({ x: box.x + (side * WIDTH) / 2, y: box.y + Math.max(-18, Math.min(18, (near.y - box.y) / 4)) });
   const [start, end] = [port(from, between[0] ?? to, way), port(to, between.at(-1) ?? from, -way)];
   const shift = (point, by) => ({ x: point.x + way * by, y: point.y });
-  const clear = between.filter(({ x }) => Math.abs(x - start.x) > 30 && Math.abs(x - end.x) > 30);
+  const apart = ({ x }) => Math.abs(x - start.x) > 40 && Math.abs(x - end.x) > 40 && Math.abs(x - routed.x) > LABEL_WIDTH;
+  const label = routed ? [shift(routed, 8 - LABEL_WIDTH / 2), shift(routed, LABEL_WIDTH / 2 - 8)] : [];
+  const clear = [...between.filter(apart), ...label].sort((a, b) => way * (a.x - b.x));
   return html`
     <g class="line ${line.tone}" key="${line.from} ${line.to}">
       <title>${line.about}</title>
-      <path class="wire" d=${curve([start, shift(start, 18), ...clear, shift(end, -26), shift(end, -8)])} stroke-width=${line.width} />
+      <path class="wire" d=${curve([start, ...clear, shift(end, -8)])} stroke-width=${line.width} />
       <path class="arrow" d="M${end.x},${end.y}l${-9 * way},-6v12z" />
       ${routed && html`
         <a href=${line.href} aria-label=${line.about} transform="translate(${routed.x - LABEL_WIDTH / 2} ${routed.y - LABEL_HEIGHT / 2})">

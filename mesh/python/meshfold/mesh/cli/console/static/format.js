@@ -7,6 +7,7 @@ export const short = (number) => compact.format(number);
 export const count = (number) => whole.format(number);
 export const rate = (hz) => `${short(hz)}/s`;
 export const clock = (ms) => time.format(ms);
+export const moment = (ms) => `${clock(ms)}.${String(Math.floor(ms) % 1000).padStart(3, "0")}`;
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const sum = (items, of = (item) => item) => items.reduce((total, item) => total + of(item), 0);
 export const clip = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);

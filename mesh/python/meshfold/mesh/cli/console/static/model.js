@@ -17,6 +17,7 @@ function digest(reader, flow) {
     return {
       route,
       reader,
+      at: flow.at,
       producers: [...new Set(rows.filter((row) => !row.ended).map((row) => row.producer_name))],
       rate: rows[0].rate_hz,
       latency: rows[0].latency_ms,
@@ -27,17 +28,22 @@ function digest(reader, flow) {
       unexplained: sum(rows, (row) => Math.abs(row.unexplained)),
     };
   });
-  const links = new Map();
-  for (const reading of readings) {
-    for (const from of reading.producers) {
-      const link = entry(links, from, () => ({ from, to: reader, rate: 0, pending: 0, routes: new Set() }));
-      link.rate += reading.rate / reading.producers.length;
-      link.pending += reading.pending / reading.producers.length;
-      link.routes.add(reading.route);
-    }
-  }
-  return { readings, links: [...links.values()] };
+  const sources = new Map();
+  for (const { route, producers } of readings) producers.forEach((from) => entry(sources, from, () => new Set()).add(route));
+  return { readings, sources };
 }
+
+/** The readings of a node. Those of watched routes are newer. */
+function readingsOf({ name, readings, watched }) {
+  const fresh = new Map(entry(digests, watched, () => digest(name, watched)).readings.map((one) => [one.route, one]));
+  return readings.map((one) => (fresh.get(one.route)?.at > one.at ? fresh.get(one.route) : one));
+}
+
+/** The links that end in a node. Only rows are checked against its grants, so totals without them do not count. */
+export const linksOf = ({ name, sources, totals }) => Object.entries(totals?.producers ?? {})
+  .filter(([from]) => sources.has(from) && from !== name)
+  .map(([from, { rate_hz, pending }]) => ({ from, to: name, rate: rate_hz, pending, routes: sources.get(from) }))
+  .sort((a, b) => (a.from < b.from ? -1 : 1));
 
 export function meshOf(parts) {
   const { mesh } = parts;
@@ -46,6 +52,9 @@ export function meshOf(parts) {
     return {
       name,
       status: parts[`status/${name}`],
+      totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
+      watched: parts[`watched/${name}`] ?? NOTHING,
+      site: parts[`link/${name}`],
       shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
       silent: mesh.silent.includes(name),
       voter: mesh.voters.includes(name),
@@ -53,7 +62,7 @@ export function meshOf(parts) {
       ...entry(digests, flow, () => digest(name, flow)),
     };
   });
-  return { ...mesh, nodes };
+  return { ...mesh, nodes, now: parts.now };
 }
 
 export function routesOf(mesh) {
@@ -61,7 +70,7 @@ export function routesOf(mesh) {
   const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [] }));
   for (const node of mesh.nodes) {
     for (const { route, schema, secrecy } of node.shares) Object.assign(at(route), { schema, secrecy }).owners.push(node.name);
-    for (const reading of node.readings) at(reading.route).readings.push(reading);
+    for (const reading of readingsOf(node)) at(reading.route).readings.push(reading);
   }
   return routes;
 }

@@ -4,6 +4,8 @@ import { act } from "./api.js";
 import { count, href } from "./format.js";
 
 const PAGE_ROWS = 50;
+const OLD_S = 5;
+export const SITE_TONES = { current: "good", behind: "warn", waiting: "warn", away: "warn", blocked: "bad" };
 export const ICONS = {
   map: "M1.5 6h4v4h-4zM10.5 2h4v4h-4zM10.5 10h4v4h-4zM5.5 8H8m2.5-4H8v8h2.5",
   routes: "M2 5h11m-3-3 3 3-3 3M2 11h6m2 0h1m2 0h1",
@@ -13,19 +15,27 @@ export const ICONS = {
   health: "M1 8h3l2-5 4 10 2-5h3",
   networks: "M5 3h6v10H5zM1 6h4m-4 4h4m6-2h4",
   leader: "M3 13 2 5l3.5 3L8 3l2.5 5L14 5l-1 8z",
+  site: "M8 2a6 6 0 1 0 0 12A6 6 0 0 0 8 2zM2 8h12M8 2c-3.5 3-3.5 9 0 12 3.5-3 3.5-9 0-12",
   theme: "M13.5 9.5A6 6 0 1 1 6.5 2.5a5 5 0 0 0 7 7z",
 };
 
 export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
 export const badge = (text, tone = "") => html`<span class="badge ${tone}">${text}</span>`;
 export const routeLink = (name) => html`<a class="name" href=${href("route", name)}>${name}</a>`;
-/** A message in which `this` is a command. */
-export const prose = (text) => text.split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
+/** A message in which `this` is a command, and so is an end such as ": meshfold status". */
+export const prose = (text) => text.replace(/: (meshfold [^`;]+)$/, ": `$1`").split("`").map((part, place) => (place % 2 ? html`<code>${part}</code>` : part));
 export const note = (text) => html`<p class="note">${prose(text)}</p>`;
 export const problem = (text) => html`<p class="problem" role="alert">${prose(text)}</p>`;
 export const waiting = (feed) => (feed.error ? problem(feed.error) : html`<p class="note" aria-busy="true">Asking the mesh…</p>`);
 export const unanswered = (silent = []) => silent.map((one) => problem(`No answer from ${one}`));
 export const secrecy = (kind) => kind && (kind === "none" ? badge("plaintext", "warn") : badge("encrypted", "good"));
+
+/** How long ago the oldest of some answers was asked for. */
+export function age(mesh, answers) {
+  if (!answers.length) return "–";
+  const seconds = Math.max(...answers.map((answer) => mesh.now - answer.at));
+  return html`<span class="age ${seconds > OLD_S ? "warn" : ""}" data-seconds=${seconds.toFixed(1)}>${seconds < 1 ? "< 1" : Math.round(seconds)} s</span>`;
+}
 
 export function reasons(counts = {}) {
   const found = Object.entries(counts).filter(([, number]) => number);

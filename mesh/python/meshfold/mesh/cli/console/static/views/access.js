@@ -11,6 +11,7 @@ function validity(grant) {
 }
 
 function patterns(all) {
+  if (all.includes(">")) return "all routes";
   const names = html`<span class="name">${all.join(", ")}</span>`;
   const usual = all.find((pattern) => pattern.startsWith("read.logical.")) ?? all[0];
   return all.length <= 3 ? names : html`<details><summary><span class="name">${usual}</span> and ${all.length - 1} more</summary>${names}</details>`;

@@ -1,7 +1,8 @@
 // Problems, elections, and the disk and clock of each node.
 import { html } from "../vendor/preact.js";
-import { duration, size } from "../format.js";
-import { Action, Card, Head, Table, badge, note, problem, reasons } from "../parts.js";
+import { useWatch } from "../api.js";
+import { count, duration, size, sum } from "../format.js";
+import { Action, Card, Head, SITE_TONES, Table, age, badge, note, problem, reasons } from "../parts.js";
 
 const offset = (ms) => (ms ? `${duration(Math.abs(ms))} ${ms > 0 ? "ahead" : "behind"}` : "agrees");
 const disk = ({ free, total }) => html`<meter value=${total - free} max=${total} aria-label="Used space" /> ${size(free)} free`;
@@ -21,8 +22,20 @@ const NODES = [
   ["Clock", ({ status }) => (status ? offset(status.ahead_ms) : "–")],
   ["Rejected frames", ({ status }) => (status ? reasons(status.rejected) : "–"), "number"],
 ];
+const SITES = [
+  ["Site", (site) => html`<b>${site.site}</b>`],
+  ["Link", (site) => badge(site.state, SITE_TONES[site.state])],
+  ["Last contact", (site) => (site.heard_ms ? new Date(site.heard_ms).toLocaleString("sv") : "never")],
+  ["Routes", (site) => count(site.routes.length), "number"],
+  ...[["Delivered", "delivered"], ["Waiting", "backlog"], ["Missed", "missed"]].map(([title, field]) => [
+    title, (site) => count(sum(site.routes, (row) => row[field])), "number",
+  ]),
+];
 
 export function HealthView({ mesh }) {
+  useWatch(() => ["health"]);
+  const sites = mesh.nodes.map((node) => node.site).filter(Boolean);
+  const aged = (all, answer) => [...all, ["Age", (row) => age(mesh, [answer(row)].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
   return html`
     <${Head} title="Health" about="What needs attention, and what to do about it." />
@@ -30,5 +43,6 @@ export function HealthView({ mesh }) {
       ${mesh.problems.length ? mesh.problems.map(problem) : note("No node reports a problem. `meshfold doctor` also checks the broker and the keys.")}
     <//>
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>
-    <${Card} title="Nodes"><${Table} columns=${NODES} rows=${mesh.nodes} empty="No node answers." /><//>`;
+    ${sites.length > 0 && html`<${Card} title="Sites"><${Table} columns=${aged(SITES, (site) => site)} rows=${sites} /><//>`}
+    <${Card} title="Nodes"><${Table} columns=${aged(NODES, (node) => node.status)} rows=${mesh.nodes} empty="No node answers." /><//>`;
 }

@@ -1,12 +1,15 @@
 // Machines, their nodes, and the routes between them.
-import { html } from "../vendor/preact.js";
+import { html, useMemo } from "../vendor/preact.js";
+import { useWatch } from "../api.js";
 import { Diagram } from "../diagram.js";
 import { count, href, plural, rate, sum } from "../format.js";
-import { backlogTone } from "../model.js";
-import { Card, Figures, Head, Icon } from "../parts.js";
+import { backlogTone, linksOf } from "../model.js";
+import { Card, Figures, Head, Icon, SITE_TONES, age } from "../parts.js";
+
+const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
 
 function box(node) {
-  const work = [node.voter && "voter", node.shares.length && `shares ${node.shares.length}`, node.readings.length && `reads ${node.readings.length}`];
+  const work = [node.voter && "voter", node.site && "link", node.shares.length && `shares ${node.shares.length}`, node.readings.length && `reads ${node.readings.length}`];
   const detail = node.leads.length ? `leads ${node.leads.join(", ")}` : work.filter(Boolean).join(" · ") || "no routes";
   return {
     id: node.name,
@@ -25,7 +28,7 @@ function line(link, shares = []) {
   return {
     ...link,
     label: rate(link.rate),
-    width: Math.min(9, 1 + 1.8 * Math.log10(1 + link.rate)).toFixed(1),
+    width: width(link.rate),
     tone: backlogTone(link),
     icon: plain ? "open" : known.length === link.routes.size && "access",
     href: href("routes", `${link.from} ${link.to}`),
@@ -33,28 +36,53 @@ function line(link, shares = []) {
   };
 }
 
+const siteBox = ({ name, site }) => ({
+  id: `site of ${name}`, title: site.site, detail: `site · ${site.state}`, icon: "site", tone: SITE_TONES[site.state], href: "#/health",
+});
+
+/** A line for each direction of a link, and thin ones from the owners of the routes that leave. */
+function siteLines({ name, site }, nodes) {
+  const ways = Object.groupBy(site.routes, (row) => row.direction);
+  const leaving = new Set(ways.out?.map((row) => row.route));
+  const feeding = nodes.filter((node) => node.name !== name && node.shares.some((row) => leaving.has(row.route)));
+  const across = Object.entries(site.routes.length ? ways : { out: [] }).map(([way, rows]) => {
+    const [from, to] = way === "out" ? [name, `site of ${name}`] : [`site of ${name}`, name];
+    const about = `${way === "out" ? "To" : "From"} ${site.site}: ${plural(rows.length, "route")}, ${count(sum(rows, (row) => row.backlog))} waiting`;
+    const hz = site.rates[way];
+    return { from, to, about, label: hz === undefined ? "…" : rate(hz), width: width(hz ?? 0), tone: SITE_TONES[site.state], icon: "access", href: "#/health" };
+  });
+  const stored = (node) => ({ from: node.name, to: name, label: "stored", width: 1, tone: "plain", about: `${name} reads routes of ${node.name} from the broker's store` });
+  return [...across, ...feeding.map(stored)];
+}
+
 export function MapView({ mesh }) {
-  const total = (field) => sum(mesh.nodes, (node) => sum(node.readings, (reading) => reading[field]));
+  useWatch(() => ["map"]);
+  const totals = mesh.nodes.map((node) => node.totals).filter(Boolean);
+  const total = (field) => sum(totals, (one) => one[field]);
   const shares = new Map(mesh.nodes.map((node) => [node.name, node.shares]));
-  const lines = mesh.nodes.flatMap((node) => node.links).map((link) => line(link, shares.get(link.from)));
+  const shared = useMemo(() => new Set([...shares.values()].flat().map((row) => row.route)).size, [...shares.values()]);
+  const ends = mesh.nodes.filter((node) => node.site);
+  const lines = [...ends.flatMap((end) => siteLines(end, mesh.nodes)), ...mesh.nodes.flatMap(linksOf).map((link) => line(link, shares.get(link.from)))];
   const figures = [
     ["Nodes that answer", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
-    ["Shared routes", count(new Set([...shares.values()].flat().map((row) => row.route)).size)],
-    ["Events delivered", rate(total("rate"))],
+    ["Shared routes", count(shared)],
+    ["Events delivered", rate(total("rate_hz"))],
     ["Waiting", count(total("pending"))],
     ["Lost, with a reason", count(total("lost")), total("lost") && "warn"],
     ["Unexplained", count(total("unexplained")), total("unexplained") && "bad"],
   ];
   return html`
-    <${Head} title="Map" about="Who sends events to whom. Choose a node or a line to see its routes." />
+    <${Head} title="Map" about="Who sends events to whom. Choose a node or a line to see its routes.">
+      ${totals.length > 0 && html`<p>Oldest figure: ${age(mesh, totals)}</p>`}
+    <//>
     <${Figures} items=${figures} />
-    <${Card} title="Machines and nodes">
-      <${Diagram} label="Map of the mesh" boxes=${mesh.nodes.map(box)} lines=${lines} />
+    <${Card} title="Machines, nodes and sites">
+      <${Diagram} label="Map of the mesh" boxes=${[...mesh.nodes.map(box), ...ends.map(siteBox)]} lines=${lines} />
       <p class="legend">
         <span>Wider lines carry more</span>
         <span><i class="good" />keeps up</span><span><i class="warn" />1 s behind</span><span><i class="bad" />10 s behind</span>
         <span><${Icon} name="access" />encrypted</span><span class="warn"><${Icon} name="open" />some plaintext</span>
-        <span><${Icon} name="leader" />leader</span>
+        <span><${Icon} name="leader" />leader</span><span><${Icon} name="site" />another site</span>
       </p>
     <//>`;
 }

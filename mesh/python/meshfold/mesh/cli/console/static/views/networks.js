@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
 import { Diagram } from "../diagram.js";
-import { count, href, short, sum } from "../format.js";
+import { count, href, plural, short, sum } from "../format.js";
 import { Card, Head, Table, note, reasons, waiting } from "../parts.js";
 
 const actorOf = (port) => port.split("/").slice(0, 2).join("/");
@@ -34,7 +34,10 @@ function box(id, actor) {
   const [group, title] = id.split("/");
   if (!actor) return { id, group, title: title ?? id, detail: "not an actor of this node", tone: "plain" };
   const stopped = gauge(actor, "stopped");
-  return { id, group, title, detail: `${stopped ? "stopped" : "runs"} · ${short(actor.failed)} failed`, tone: stopped ? "bad" : actor.failed ? "warn" : "good" };
+  const dead = gauge(actor, "dead");
+  const trouble = dead ? plural(dead, "dead letter") : actor.failed && `${short(actor.failed)} failed`;
+  const detail = [stopped ? "stopped" : "runs", trouble].filter(Boolean).join(" · ");
+  return { id, group, title, detail, tone: stopped ? "bad" : actor.failed ? "warn" : "good" };
 }
 
 function line(connections) {
@@ -53,7 +56,6 @@ function Networks({ node }) {
   return html`
     <${Card} title="Actors on ${node}">
       ${actors.size ? html`<${Diagram} label="Actors on ${node}" boxes=${boxes} lines=${lines} />` : note("This node runs no actor that you may see.")}
-      ${feed.data.cut && note("The graph is too large to be shown in full. `meshfold query topology` has all of it.")}
     <//>
     <div class="pair">
       <${Card} title="Connections"><${Table} columns=${CONNECTIONS} rows=${connections} empty="None." /><//>

@@ -1,10 +1,10 @@
 // One route: its values, readers, credit and schema.
 import { html, useRef, useState } from "../vendor/preact.js";
-import { useFeed } from "../api.js";
+import { useFeed, useWatch } from "../api.js";
 import { Chart } from "../chart.js";
 import { clock, count, duration, href, rate } from "../format.js";
 import { routesOf } from "../model.js";
-import { Card, Head, Table, badge, note, reasons, secrecy, waiting } from "../parts.js";
+import { Card, Head, Table, age, badge, note, reasons, secrecy, waiting } from "../parts.js";
 
 const POINTS_MAX = 4000;
 const LATEST = [
@@ -52,6 +52,7 @@ function History({ points, skipped }) {
 }
 
 export function RouteView({ mesh, subject }) {
+  useWatch(() => [subject]);
   const points = useRef([]);
   const feed = useFeed("route", subject, (data) => {
     points.current = [...points.current, ...data.points.filter((point) => Object.keys(point[2]).length)].slice(-POINTS_MAX);
@@ -65,7 +66,9 @@ export function RouteView({ mesh, subject }) {
       <${Card} title="Latest by key" aside=${latest?.length < feed.data?.keys && `the newest ${latest.length} of ${count(feed.data.keys)}`}>
         ${latest ? html`<${Table} columns=${LATEST} rows=${latest} empty="No event has arrived yet." />` : waiting(feed)}
       <//>
-      <${Card} title="Readers"><${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." /><//>
+      <${Card} title="Readers" aside=${route.readings.length > 0 && html`<span>Oldest figure: ${age(mesh, route.readings)}</span>`}>
+        <${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." />
+      <//>
       ${route.owners.slice(0, 2).map((owner) => html`<${Credit} key=${owner} owner=${owner} route=${subject} />`)}
       ${route.schema && html`<${Card} title="Schema"><pre tabindex="0">${JSON.stringify(route.schema, null, 2)}</pre><//>`}
     </div>`;

@@ -1,8 +1,9 @@
 // The list of all shared routes.
 import { html } from "../vendor/preact.js";
+import { useWatch } from "../api.js";
 import { clip, count, plural, rate, sum } from "../format.js";
 import { routesOf } from "../model.js";
-import { Card, Head, Table, routeLink, secrecy, useFilter } from "../parts.js";
+import { Card, Head, Table, age, routeLink, secrecy, useFilter } from "../parts.js";
 
 const readers = (route) => route.readings.map((reading) => reading.reader);
 const COLUMNS = [
@@ -15,13 +16,20 @@ const COLUMNS = [
   ["Payload", (route) => secrecy(route.secrecy)],
 ];
 
+function onScreen() {
+  const visible = ({ top, bottom }) => bottom > 0 && top < innerHeight;
+  return [...document.querySelectorAll("td a.name")].filter((link) => visible(link.getBoundingClientRect())).map((link) => link.textContent);
+}
+
 export function RoutesView({ mesh, subject }) {
+  useWatch(onScreen);
+  const columns = [...COLUMNS, ["Age", (route) => age(mesh, route.readings), "number"]];
   const [field, fits] = useFilter("routes", subject, "Filter by route or node");
   const rows = [...routesOf(mesh).values()].filter((route) => fits(route.name, route.owners, readers(route)));
   rows.sort((a, b) => (a.name < b.name ? -1 : 1));
   return html`
     <${Head} title="Routes" about="The shared routes that your grants let you see.">${field}<//>
     <${Card} title=${plural(rows.length, "route")}>
-      <${Table} columns=${COLUMNS} rows=${rows} id=${(route) => route.name} empty=${"A route appears here after `node.share(route)`."} />
+      <${Table} columns=${columns} rows=${rows} id=${(route) => route.name} empty=${"A route appears here after `node.share(route)`."} />
     <//>`;
 }

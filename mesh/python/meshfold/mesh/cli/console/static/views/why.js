@@ -1,7 +1,7 @@
 // The causes of an event as a tree, and its trace.
 import { html } from "../vendor/preact.js";
 import { useFeed } from "../api.js";
-import { clock, duration, href, plural } from "../format.js";
+import { duration, href, moment, plural } from "../format.js";
 import { Card, Head, Table, badge, note, routeLink, unanswered, waiting } from "../parts.js";
 
 const CAUSES_OPEN = 4;
@@ -20,7 +20,7 @@ function cause(event) {
         ${event.taints?.map((taint) => badge(taint))}
         ${!event.known && badge("causes unknown", "warn")}
         ${event.cut && badge("has more causes", "warn")}
-        <a class="when" href=${href("why", event.event)}>${event.time ? clock(event.time / 1e6) : "open"}</a>
+        <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
       <ul>
         ${event.causes.slice(0, CAUSES_OPEN).map(cause)}
