@@ -49,6 +49,7 @@ mod path;
 mod rank;
 mod remote;
 mod run;
+mod templates;
 mod transcript;
 mod turn;
 mod vectorized;

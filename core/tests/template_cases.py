@@ -216,7 +216,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"expression": "sqrt(x ** 2 + y ** 2)"}, "in < {'x': 3, 'y': 4}; out > 5.0"),
         ("empty", {"expression": ""}, "refused column 1"),
         ("wrong", {"expression": "value", "types": {"out": int}}, "in < 'a'; ! does not fit the output out"),
-        ("extreme", {"expression": "value" + " + 1" * 48}, "in < 0; out > 48"),
+        ("extreme", {"expression": "value" + " + 1" * 64}, "in < 0; out > 64"),
     ],
     "each": [
         ("usual", {}, "in < ['a', [2]]; item > {'value': 'a', 'index': 0}; item > {'value': [2], 'index': 1}; done > 2"),

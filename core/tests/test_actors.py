@@ -68,7 +68,7 @@ class Sum(Actor):
             case -4:
                 tick.done(out="no number")
             case -5:
-                tick.done(other=1)
+                tick.done(**dict.fromkeys(["other"], 1))
             case _:
                 tick.done(out=tick.state.total)
 

@@ -128,7 +128,7 @@ def test_expressions_that_make_no_sense_are_refused_where_they_are_written() -> 
     with pytest.raises(WiringError, match="only fields"):
         (field("a") + 1)["b"]
     deep: Expr = value
-    for _ in range(55):
+    for _ in range(65):
         deep = deep + 1
     with pytest.raises(WiringError, match="nested too deeply"):
         Graph().pipe(NUMBERS).map(deep).observe(print)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.core.actors import Network, actor, templates
+from meshfold.core.actors import Effects, Network, actor, templates
 from meshfold.core.actors.reflow.components import COMPONENTS
 from meshfold.core.errors import WiringError
 from reflow_exports import CASES, KILN, export, single
@@ -77,8 +77,8 @@ def test_r16_tagged_values_become_plain_values(tag: str, data: Any, value: Any) 
 def test_r32_what_has_no_equivalent_is_listed_or_becomes_a_placeholder(tmp_path: Path) -> None:
     script = {"dataOperations": [{"operations": [{"type": "filter", "filterExpression": "item.a > 1"}]}]}
     processes = {"a": ("tpl_audio_gain", {}), "b": ("tpl_data_operations", script), "c": ("tpl_map", {})}
-    text = export(processes, [("a stream", "b data"), ("c error", "a stream")], {"a stream": 1})
-    with pytest.raises(WiringError, match=r"3 parts.*tpl_audio_gain.*JavaScript \(filterExpression.*c.error"):
+    text = export(processes, [("a stream", "b data"), ("c other", "a stream")], {"a stream": 1})
+    with pytest.raises(WiringError, match=r"3 parts.*tpl_audio_gain.*JavaScript \(filterExpression.*c.other"):
         Network.from_reflow(text)
     net = Network.from_reflow(text, partial=True)
     assert sum(change.startswith("not imported") for change in net.import_report) == 3
@@ -117,3 +117,22 @@ def test_r32_values_of_different_types_can_meet_at_one_port() -> None:
         processes, [("a count", "c input"), ("b matched", "c input")], {"a input": [7, 8], "b input": "x"}
     )
     assert sorted(map(repr, *outputs(Network.from_reflow(text), "c.out"))) == ["2", "True"]
+
+
+def test_r32_an_error_port_gets_the_reason_of_every_failure(tmp_path: Path) -> None:
+    for text, port, reason in (
+        (single("json_parser", {}, {}, "error"), "n.in", "not valid JSON"),
+        (
+            single("file_load", {"path": str(tmp_path / "none")}, {}, "error"),
+            "n.trigger",
+            "FileNotFoundError",
+        ),
+    ):
+        Network.from_reflow(text).save(tmp_path / "net.toml")
+        with Network.load(tmp_path / "net.toml", effects=Effects(files=[tmp_path])) as net:
+            errors = net.graph.stream(net.route("result"))
+            net.start()
+            for _ in range(3):
+                net.publish(port, "{")
+            assert net.drain(60) and net.redrive("n") == 0
+            assert [reason in event.value for event in errors.blocking(0)] == [True] * 3

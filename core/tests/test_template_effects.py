@@ -7,6 +7,8 @@ import errno
 import os
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from meshfold.core import EffectDenied, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
+from meshfold.core.actors.catalog import disk
 from meshfold.core.actors.catalog.disk import Draft, open_to_read
 from meshfold.core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
 from template_rig import PATIENCE, Rig
@@ -403,3 +406,26 @@ def test_a_wrong_address_is_a_wiring_error() -> None:
         ):
             with pytest.raises(WiringError, match="port"):
                 hook.net.add("wrong", wrong)
+
+
+@pytest.mark.parametrize(("meanwhile", "left"), [(b"", b"one"), (b"!", b"onetwo!")])
+def test_a_value_that_was_half_appended_during_a_crash_is_removed(
+    meanwhile: bytes, left: bytes, tmp_path: Path
+) -> None:
+    path = tmp_path / "log"
+    path.write_bytes(b"one")
+    # The kernel kills a process that writes beyond its limit for the size of files.
+    program = """if True:
+        import os, pathlib, resource, runpy, signal, sys
+        draft = runpy.run_path(sys.argv[1])["Draft"](pathlib.Path(sys.argv[2]), make_folders=False)
+        draft.file.write(b"two and more")
+        signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        sys.addaudithook(lambda event, _: event == "os.rename" and resource.setrlimit(resource.RLIMIT_FSIZE, (6, 6)))
+        draft.append()
+    """
+    subprocess.run([sys.executable, "-c", program, disk.__file__, path], check=False)
+    assert path.read_bytes() == b"onetwo"
+    path.write_bytes(b"onetwo" + meanwhile)
+    with Rig("write_file", {"path": path, "append": True}, effects=Effects(files=[tmp_path])):
+        assert (path.read_bytes(), [*tmp_path.iterdir()]) == (left, [path])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import sys
 from dataclasses import dataclass
 from datetime import datetime
@@ -12,10 +13,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from meshfold.core import Graph, Schema, SchemaMismatch, WiringError, WouldBlock
-from meshfold.core.actors import DeadLetter, Network, Retry, actor, template
+from meshfold.core import Graph, Schema, SchemaMismatch, WouldBlock, expression
+from meshfold.core.actors import DeadLetter, Network, Restart, Retry, Stop, actor, template
 from meshfold.core.actors.streams.frames import DATA, END, STREAMS_MAX, Frame
 from meshfold.core.stores import Keyspace
+from sample_actors import unexplained
 from template_rig import PATIENCE, Rig
 
 
@@ -220,13 +222,87 @@ def test_r42_dead_letters_of_a_template_can_be_repeated_after_a_repair() -> None
         assert [(port, letter.inputs) for port, letter in rig.taken()] == [
             ("dead_letters", (event.id,)) for event in sent[:2]
         ]
-        assert "dead letters are full" in rig.failures()[2]
-        rig.net.replace("it", template("parse_json", path="temp"), on_failure=DeadLetter(2))
+        assert [event.kind for event in rig.net.events(0)][-2:] == ["failed", "stopped"]
+        rig.net.replace("it", template("parse_json", path="temp"))
         assert (rig.net.redrive("it"), rig.net.redrive("it")) == (2, 0)
-        assert rig.events[0].parents == [sent[0].id]
-        assert rig.taken() == [("out", 0), ("out", 1)]
-    with pytest.raises(WiringError, match="DeadLetter"):
-        Rig("sqrt", {}, on_failure=Retry())
+        assert rig.events[1].parents == [sent[0].id]
+        assert rig.taken() == [("out", 2), ("out", 0), ("out", 1)]
+
+
+def test_r09_a_template_retries_restarts_and_names_all_inputs_while_later_ticks_wait() -> None:
+    with Rig("divide", {}, on_failure=Retry(2, backoff=1, then=Restart(1, then=DeadLetter()))) as rig:
+        b, a = (rig.graph.publish(rig.net.route(port), 0.0).id for port in "ba")
+        rig.send("a", 6)
+        rig.send("b", 3)
+        for _ in range(3):
+            assert (rig.taken(), pending(rig)) == ([], 4)
+            rig.restart()
+            rig.wait(1)
+        assert dict(rig.taken()).keys() == {"dead_letters", "out"}
+        assert (pending(rig), unexplained(rig.graph), rig.net.redrive("it")) == (0, 0, 1)
+        reports = [event for event in rig.net.events(0) if event.actor]
+        assert {(event.tick, event.inputs) for event in reports} == {(a, (a, b))}
+        assert [(event.kind, event.attempt) for event in reports[1::2]] == [
+            ("retried", 1),
+            ("retried", 2),
+            ("restarted", 3),
+            ("dead_letter", 4),
+            ("retried", 1),
+        ]
+
+
+def pending(rig: Rig) -> int:
+    return sum(edge.counters.pending for edge in rig.graph.flow.edges() if edge.kind == "actor")
+
+
+@pytest.mark.parametrize(
+    ("name", "parameters", "bad", "good", "results"),
+    [
+        ("sqrt", {}, -1, 4, 1),
+        ("each", {}, 1, [1], 2),
+        ("merge", {"inputs": ["in"], "wait": "latest"}, math.nan, 1, 1),
+    ],
+)
+def test_r09_r15_a_stopped_template_holds_up_its_producer_and_keeps_its_ticks_on_disk(
+    name: str, parameters: dict[str, Any], bad: float, good: Any, results: int, tmp_path: Path
+) -> None:
+    types = {"in": Any if name == "each" else float}
+    with Keyspace(tmp_path / "db") as store:
+        with Rig(name, parameters, on_failure=Stop(), types=types, store=store) as rig:
+            rig.send("in", bad, *[good] * 255)
+            with pytest.raises(WouldBlock):
+                rig.graph.try_publish(rig.net.route("in"), good)
+            rig.net.resume("it")
+            assert (rig.net.drain(PATIENCE), rig.taken(), len(rig.failures())) == (False, [], 2)
+            assert rig.graph.operators()[0].failed == 2
+        with Rig(name, parameters, types=types, store=store) as rig:
+            assert rig.net.drain(PATIENCE)
+            assert (len(rig.taken()), len(rig.failures())) == (255 * results, 1)
+            assert (pending(rig), unexplained(rig.graph)) == (0, 0)
+
+
+def test_collect_and_merge_take_bytes_and_arrays() -> None:
+    data, pair = [bytes(range(256))[-size:] for size in (1, 2, 3, 256)] + [b""], Schema.numpy("u1", (2,))
+    with Rig("collect", {"count": 5}, types={"in": bytes}) as rig:
+        rig.send("in", *data)
+        assert rig.taken()[0] == ("out", data)
+    with Rig("collect", {"count": 3}, types={"in": pair}) as rig:
+        for row in np.arange(6, dtype="u1").reshape(3, 2):
+            rig.restart()
+            rig.send("in", row)
+        assert rig.taken()[0][1].tolist() == [[0, 1], [2, 3], [4, 5]]
+    with pytest.raises(SchemaMismatch):
+        Rig("collect", {}, types={"in": pair, "out": Schema.numpy("i1", (None, 2))})
+    for form, result in (("object", {"a": b"\1\2", "b": "x"}), ("list", (b"\1\2", "x"))):
+        with Rig("merge", {"wait": "zip", "as": form}, types={"a": pair}) as rig:
+            rig.send("a", np.array([1, 2], "u1"))
+            rig.send("b", "x")
+            assert rig.taken() == [("out", result)]
+
+
+def test_the_deepest_expression_fits_in_a_manifest() -> None:
+    with Rig("compute", {"expression": expression("x" + " - 1" * 64)}) as rig:
+        assert not rig.graph.plan(rig.graph.manifest().encode())
 
 
 def test_an_edit_does_not_lose_what_a_template_has_collected() -> None:

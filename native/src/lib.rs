@@ -36,6 +36,7 @@ mod spans;
 mod spare;
 mod stores;
 mod tasks;
+mod templates;
 mod turn;
 mod values;
 mod versions;
@@ -119,6 +120,8 @@ mod _native {
     };
     #[pymodule_export]
     use crate::stores::{EventLogBase, KeyspaceBase, derive_all, pack_event, restore};
+    #[pymodule_export]
+    use crate::templates::settle_template;
 
     #[pymodule_export]
     use crate::tasks::{this_thread, work_for};

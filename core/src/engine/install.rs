@@ -114,6 +114,7 @@ impl Engine {
             self.own(sink, true);
         }
         self.nodes.insert(id, node);
+        self.wire_template(id);
         for route in outputs {
             self.written(id, route, rank);
         }
@@ -276,6 +277,7 @@ impl Engine {
             self.due = self.deadline().unwrap_or(i64::MAX);
         }
         self.rejoin(id);
+        self.wire_template(id);
         self.attend(id);
         result
     }

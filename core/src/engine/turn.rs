@@ -635,6 +635,8 @@ impl Engine {
             }
             self.spill(id, stage);
         }
+        // An operator may have released events, and with them their credit.
+        self.resume_held();
         self.due = self.deadline().unwrap_or(i64::MAX);
     }
 }

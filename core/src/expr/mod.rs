@@ -24,7 +24,7 @@ pub(crate) use ops::OVERFLOW;
 pub use ops::Op;
 
 /// Maximum depth of nested expressions.
-const DEPTH_MAX: usize = 48;
+const DEPTH_MAX: usize = 64;
 
 /// Why an expression has no value for an item.
 pub type Fault = &'static str;
@@ -75,7 +75,8 @@ pub enum Step {
 
 impl Expr {
     /// Compile the JSON form: a literal, `{"value": true}`, `{"field": [...]}`, `{"key": true}`, `{"time": true}`,
-    /// `{"op": "+", "args": [...]}`, or `{"float": "inf"}` for a float that JSON cannot represent.
+    /// `{"op": "+", "args": [...]}`, or `{"float": "inf"}` for a float that JSON cannot represent. The short
+    /// form of an operation, `["+", ...]`, takes one level of JSON instead of two.
     pub fn compile(form: &Config) -> Result<Self, BuildError> {
         Self::nested(form, 0)
     }
@@ -91,7 +92,12 @@ impl Expr {
             Config::Bool(truth) => return Ok(Self::Literal(Value::Bool(*truth))),
             Config::String(text) => return Ok(Self::Literal(Value::Str(text.as_str().into()))),
             Config::Number(number) => return literal(number),
-            Config::Array(_) => return wrong("an array"),
+            Config::Array(parts) => {
+                return match parts.split_first() {
+                    Some((Config::String(name), args)) => Self::applied(name, args, depth),
+                    _ => wrong("an array"),
+                };
+            }
         };
         let only = (fields.len() == 1).then(|| fields.iter().next()).flatten();
         match only.map(|(name, inner)| (name.as_str(), inner)) {
@@ -116,14 +122,19 @@ impl Expr {
         else {
             return wrong(&form.to_string());
         };
+        Self::applied(name, args, depth)
+    }
+
+    fn applied(name: &str, args: &[Config], depth: usize) -> Result<Self, BuildError> {
         let args: Result<Vec<_>, _> = args
             .iter()
             .map(|arg| Self::nested(arg, depth + 1))
             .collect();
-        Self::operation(name, args?).map_or_else(
-            || wrong(&format!("operation {name} with these operands")),
-            Ok,
-        )
+        Self::operation(name, args?).ok_or_else(|| {
+            BuildError(format!(
+                "not an expression: operation {name} with these operands"
+            ))
+        })
     }
 
     fn operation(name: &str, mut args: Vec<Self>) -> Option<Self> {

@@ -147,6 +147,11 @@ pub trait Operator: Send {
         None
     }
 
+    /// The operator as a native template, if it is one.
+    fn template(&mut self) -> Option<&mut crate::template::Runner> {
+        None
+    }
+
     /// How many events the operator keeps although they count as delivered. They are lost if it is removed.
     fn kept(&self) -> usize {
         0

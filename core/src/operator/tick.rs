@@ -41,12 +41,16 @@ struct Settings {
     /// The key as an expression, one for each port. Without it, the key is that of the event.
     #[serde(default)]
     by: Vec<Config>,
+    /// Whether complete ticks may wait in the next stage.
+    #[serde(default)]
+    queued: bool,
 }
 
 pub(super) struct Tick {
     wait: Wait,
     capacity: Vec<usize>,
     by: Keys,
+    queued: bool,
     /// The events of each port, oldest first. With `latest`, the newest one of each port.
     waiting: Vec<VecDeque<Item>>,
 }
@@ -93,7 +97,12 @@ fn together(port: usize, events: &[&Item]) -> Item {
 
 impl Tick {
     pub(super) fn new(with: &Config) -> Result<Self, BuildError> {
-        let Settings { wait, capacity, by } = config(with)?;
+        let Settings {
+            wait,
+            capacity,
+            by,
+            queued,
+        } = config(with)?;
         if !(1..=WAYS_MAX).contains(&capacity.len()) || capacity.contains(&0) {
             return Err(BuildError(format!(
                 "an actor needs 1 to {WAYS_MAX} inputs, each with a capacity above 0"
@@ -102,6 +111,7 @@ impl Tick {
         Ok(Self {
             wait,
             by: Keys::compile(&by)?,
+            queued,
             waiting: vec![VecDeque::new(); capacity.len()],
             capacity,
         })
@@ -191,10 +201,8 @@ impl Operator for Tick {
     }
 
     fn window(&self, port: usize) -> Option<usize> {
-        self.capacity
-            .get(port)
-            .copied()
-            .filter(|_| self.wait == Wait::Zip)
+        self.queue_window(port)
+            .filter(|_| self.queued || self.wait == Wait::Zip)
     }
 
     fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {

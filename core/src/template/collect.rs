@@ -18,13 +18,16 @@ pub(super) struct Collect {
     count: usize,
     /// How long the first event of a list may wait, ns.
     wait: Option<i64>,
+    /// Whether the values are arrays, and the result is their bytes, one after the other.
+    #[serde(default)]
+    stack: bool,
     #[serde(skip)]
     list: Option<List>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct List {
-    json: Vec<u8>,
+    data: Vec<u8>,
     count: usize,
     since: i64,
     causes: Item,
@@ -35,24 +38,32 @@ impl Behavior for Collect {
         if tick.port == FLUSH {
             return self.drain(tick);
         }
-        // The value is checked as a list of one, so that it cannot make the whole list fail later.
-        let (json, causes) = (json(&Value::List([tick.value()].into()))?, tick.causes());
+        let data = match tick.value() {
+            Value::Encoded(array, ..) if self.stack => array.to_vec(),
+            // The value is checked as a list of one, so that it cannot make the whole list fail later.
+            value => json(&Value::List([value].into()))?,
+        };
+        let causes = tick.causes();
         if self
             .list
             .as_ref()
-            .is_some_and(|list| list.json.len() + json.len() > BYTES_MAX)
+            .is_some_and(|list| list.data.len() + data.len() > BYTES_MAX)
         {
             self.drain(tick)?;
         }
         let list = if let Some(list) = &mut self.list {
-            list.json.pop();
-            list.json.push(b',');
-            list.json.extend_from_slice(&json[1..]);
+            if self.stack {
+                list.data.extend_from_slice(&data);
+            } else {
+                list.data.pop();
+                list.data.push(b',');
+                list.data.extend_from_slice(&data[1..]);
+            }
             list.causes.also(&causes);
             list
         } else {
             self.list.insert(List {
-                json,
+                data,
                 count: 0,
                 since: tick.now,
                 causes,
@@ -71,7 +82,12 @@ impl Behavior for Collect {
             return Ok(());
         };
         tick.also(&list.causes);
-        tick.emit(OUT, &Value::Json(list.json.into()))?;
+        let value = if self.stack {
+            Value::encoded
+        } else {
+            Value::Json
+        };
+        tick.emit(OUT, &value(list.data.into()))?;
         tick.emit(COUNT, &Value::count(list.count))
     }
 

@@ -6,9 +6,11 @@
 //! is in Python: `meshfold.core.actors.catalog`.
 
 mod collect;
+mod failed;
 mod formulas;
 mod frames;
 mod gate;
+mod input;
 mod lists;
 mod machine;
 mod pattern;
@@ -25,7 +27,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Config;
 
 use crate::operator::{BuildError, config};
-pub(crate) use runner::build;
+pub(crate) use runner::{Runner, build};
 use streams::Reading;
 use tick::Tick;
 

@@ -1,7 +1,8 @@
 //! `template`: the operator that runs a behavior.
 //!
-//! Each output of the template is a side output. The main output announces dead letters, as a list: the reason, then
-//! the events.
+//! Each output of the template is a side output. The main output announces failed ticks, as a list: the reason, the
+//! attempt, the number of dead letters, the place of the event that came last, then the events. With a `queue`, such a
+//! tick and all later ones wait until it is settled.
 //!
 //! With a `window`, results wait here until their time has come and their output has credit. Their input counts as
 //! pending until then, and timers pause. So a slow reader holds up the producer, and nothing grows without a limit.
@@ -12,11 +13,14 @@ use std::num::NonZeroUsize;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::failed::{Failed, Waiting, rewired};
+use super::input::Input;
 use super::tick::{Output, Results};
 use super::{Behavior, Outcome, Tick};
 use crate::event::EventId;
-use crate::expr::{document, plain};
-use crate::operator::{BuildError, Item, NUMBERED, Operator, Out, config, load, save};
+use crate::operator::inbox::Verdict;
+use crate::operator::tick::inputs_of;
+use crate::operator::{BuildError, Fate, Item, NUMBERED, Operator, Out, config, load, save};
 use crate::payload::Payload;
 use crate::value::Value;
 
@@ -31,35 +35,11 @@ struct Settings {
     joined: bool,
     /// How many events of an input may have results that wait. None: results are sent at once.
     window: Option<NonZeroUsize>,
-    /// How many ticks that failed are kept as dead letters.
+    /// How many events of an input may wait because a tick has failed. None: such a tick is skipped.
+    queue: Option<NonZeroUsize>,
+    /// Whether joined ticks share events, so that only the last event of each is new.
     #[serde(default)]
-    dead_max: usize,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Input {
-    name: String,
-    /// The types of the values that the input takes, as `type_of` names them. Empty: all.
-    takes: Vec<String>,
-}
-
-impl Input {
-    /// Return the value of an event.
-    fn open(&self, event: &Value) -> Result<Value, String> {
-        let value = event.open();
-        if !self.takes.is_empty() {
-            let found = document::type_of(&plain(&value));
-            if !self.takes.iter().any(|taken| taken == found) {
-                let takes = self.takes.join(" or ");
-                return Err(format!(
-                    "the input {} takes {takes}, not {found}",
-                    self.name
-                ));
-            }
-        }
-        Ok(value)
-    }
+    latest: bool,
 }
 
 /// The results of one tick that were not sent yet. There is at least one.
@@ -72,7 +52,9 @@ struct Unsent {
     results: Results,
 }
 
-struct Runner {
+/// See the module.
+#[allow(missing_debug_implementations, reason = "may be large")]
+pub struct Runner {
     settings: Settings,
     behavior: Box<dyn Behavior>,
     /// The results of the current tick. Empty between ticks.
@@ -80,6 +62,9 @@ struct Runner {
     unsent: VecDeque<Unsent>,
     /// The inputs of ticks that failed, with their ports.
     dead: Vec<(usize, Item)>,
+    failed: Failed,
+    /// The edge and the route of each input.
+    wires: Vec<(u32, usize)>,
     /// The latest steady time that the operator has seen.
     now: i64,
     /// Whether timers run.
@@ -102,6 +87,8 @@ pub(crate) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         results: Results::new(),
         unsent: VecDeque::new(),
         dead: Vec::new(),
+        failed: Failed::default(),
+        wires: Vec::new(),
         now: i64::MIN,
         started: false,
         woken: None,
@@ -173,6 +160,120 @@ impl Runner {
         outcome
     }
 
+    /// Run the tick of some events. If it fails, announce it, and keep it as the first one that waits.
+    fn attempt(&mut self, waiting: Waiting, out: &mut Out) -> bool {
+        let Waiting {
+            port,
+            mut item,
+            pending,
+            failures,
+        } = waiting;
+        let given = std::mem::take(&mut item.value);
+        let events = match &given {
+            Value::List(list) if self.settings.joined => list.get(1..).unwrap_or_default(),
+            event => std::slice::from_ref(event),
+        };
+        let kept = self.settings.queue.map(|_| item.clone().made());
+        let outcome = self.open(port, events).and_then(|value| {
+            self.tick(port, item.with(value), out, |behavior, tick| {
+                behavior.run(tick)
+            })
+        });
+        let Err(why) = outcome else {
+            return true;
+        };
+        let failures = failures.saturating_add(1);
+        let figures = [
+            failures as usize,
+            self.dead.len(),
+            inputs_of(&given).0.unwrap_or(0),
+        ];
+        let said = std::iter::once(Value::text(&why))
+            .chain(figures.map(Value::count))
+            .chain(rewired(events, self.wires.get(port..).unwrap_or_default()));
+        out.emit(
+            kept.clone()
+                .unwrap_or_default()
+                .with(Value::List(said.collect())),
+        );
+        let Some(item) = kept.map(|item| item.with(given)) else {
+            return true;
+        };
+        let waiting = Waiting {
+            port,
+            item,
+            pending,
+            failures,
+        };
+        waiting.count(Fate::Held, &self.wires, out);
+        self.failed.ticks.push_front(waiting);
+        false
+    }
+
+    /// Run a new tick, or let it wait behind one that has failed.
+    fn take(&mut self, port: usize, item: Item, pending: u64, out: &mut Out) {
+        let waiting = Waiting {
+            port,
+            item,
+            pending,
+            failures: 0,
+        };
+        if self.failed.ticks.is_empty() {
+            self.attempt(waiting, out);
+        } else {
+            waiting.count(Fate::Held, &self.wires, out);
+            self.failed.ticks.push_back(waiting);
+        }
+    }
+
+    fn next_waiting(&mut self, out: &mut Out) -> Option<Waiting> {
+        let waiting = self.failed.ticks.pop_front()?;
+        waiting.count(Fate::Released, &self.wires, out);
+        Some(waiting)
+    }
+
+    /// Run the ticks that wait, until one has to wait again.
+    fn catch_up(&mut self, now: i64, out: &mut Out) {
+        self.failed.pause = None;
+        while let Some(mut waiting) = self.next_waiting(out) {
+            let counted = waiting.pending != 0 && !self.settings.joined;
+            let wire = self.wires.get(waiting.port).filter(|_| counted);
+            (waiting.item.edge, waiting.item.ingest) = (wire.map_or(0, |wire| wire.0), now);
+            if !self.attempt(waiting, out) {
+                break;
+            }
+        }
+    }
+
+    /// Say what becomes of the tick that has failed. `Return` repeats it, unless its pause has not ended.
+    pub(crate) fn settle(&mut self, verdict: Verdict, now: i64, out: &mut Out) {
+        let Some(first) = self.failed.ticks.front_mut() else {
+            return;
+        };
+        match verdict {
+            Verdict::Stop => first.failures = 0,
+            Verdict::Retry(at) if at > now => {
+                self.failed.pause = Some((at, at.saturating_sub(now)))
+            }
+            Verdict::Return if self.failed.pause.is_some() => {}
+            Verdict::Retry(_) | Verdict::Return => self.catch_up(now, out),
+            Verdict::Done | Verdict::Dead => {
+                let letter = self.next_waiting(out).filter(|_| verdict == Verdict::Dead);
+                self.dead.extend(letter.map(|tick| (tick.port, tick.item)));
+                self.catch_up(now, out);
+            }
+        }
+    }
+
+    /// Set the edge and the route of each input. Return the events that wait after a failure, with their edges.
+    pub(crate) fn wire(&mut self, wires: Vec<(u32, usize)>) -> Vec<(u32, EventId)> {
+        self.wires = wires;
+        let events = self.failed.ticks.iter().flat_map(Waiting::events);
+        events
+            .filter_map(|(input, id)| Some((self.wires.get(input)?.0, id)))
+            .collect()
+    }
+
     /// Run a tick that no event has caused.
     fn tick_alone(
         &mut self,
@@ -195,7 +296,7 @@ impl Runner {
     fn timer(&self) -> Option<i64> {
         self.behavior
             .deadline()
-            .filter(|_| self.started && self.unsent.is_empty())
+            .filter(|_| self.started && !self.busy())
     }
 }
 
@@ -213,38 +314,27 @@ impl Operator for Runner {
     }
 
     fn window(&self, _port: usize) -> Option<usize> {
-        self.settings.window.map(NonZeroUsize::get)
+        self.settings
+            .window
+            .or(self.settings.queue)
+            .map(NonZeroUsize::get)
     }
 
     fn boundary(&self) -> bool {
         self.settings.window.is_some()
     }
 
-    fn on_item(&mut self, port: usize, mut item: Item, out: &mut Out) {
-        let given = std::mem::take(&mut item.value);
-        let events = match &given {
-            Value::List(list) if self.settings.joined => list.get(1..).unwrap_or_default(),
-            event => std::slice::from_ref(event),
-        };
-        let letter = (self.dead.len() < self.settings.dead_max).then(|| item.clone().made());
-        let outcome = self.open(port, events).and_then(|value| {
-            self.tick(port, item.with(value), out, |behavior, tick| {
-                behavior.run(tick)
-            })
-        });
-        match (outcome, letter) {
-            (Ok(()), _) => {}
-            (Err(why), Some(letter)) => {
-                let said = std::iter::once(Value::text(&why)).chain(events.iter().cloned());
-                out.emit(letter.clone().with(Value::List(said.collect())));
-                self.dead.push((port, letter.with(given)));
-                out.fail(why);
-            }
-            (Err(why), None) if self.settings.dead_max > 0 => out.fail(format!(
-                "{why}; not kept, because the dead letters are full"
-            )),
-            (Err(why), None) => out.fail(why),
-        }
+    fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
+        let only = self
+            .settings
+            .latest
+            .then(|| inputs_of(&item.value).0)
+            .flatten();
+        self.take(port, item, only.map_or(u64::MAX, |input| 1 << input), out);
+    }
+
+    fn template(&mut self) -> Option<&mut Self> {
+        Some(self)
     }
 
     fn redrive(&mut self, discard: bool, now: i64, out: &mut Out) -> usize {
@@ -252,7 +342,7 @@ impl Operator for Runner {
         let count = dead.len();
         for (port, mut item) in dead.into_iter().filter(|_| !discard) {
             item.ingest = now;
-            self.on_item(port, item, out);
+            self.take(port, item, 0, out);
         }
         count
     }
@@ -298,11 +388,11 @@ impl Operator for Runner {
     }
 
     fn busy(&self) -> bool {
-        !self.unsent.is_empty()
+        !self.unsent.is_empty() || !self.failed.ticks.is_empty()
     }
 
     fn timed(&self) -> bool {
-        self.behavior.timed() || self.settings.window.is_some()
+        self.behavior.timed() || self.window(0).is_some()
     }
 
     fn deadline(&self) -> Option<i64> {
@@ -311,13 +401,19 @@ impl Operator for Runner {
             .front()
             .map(|next| next.due)
             .filter(|due| *due > self.now);
-        self.woken.or(unsent).or_else(|| self.timer())
+        let own = self.woken.or(unsent).or_else(|| self.timer());
+        own.into_iter()
+            .chain(self.failed.pause.map(|(at, _)| at))
+            .min()
     }
 
     fn on_time(&mut self, now: i64, out: &mut Out) {
         self.now = self.now.max(now);
         if self.woken.take().is_some() {
             self.tick_alone(out, |behavior, tick| behavior.start(tick));
+        }
+        if self.failed.pause.is_some_and(|(at, _)| at <= now) {
+            self.catch_up(now, out);
         }
         if self.timer().is_some_and(|due| due <= now) {
             self.tick_alone(out, |behavior, tick| behavior.on_time(tick));
@@ -329,6 +425,9 @@ impl Operator for Runner {
         for unsent in &mut self.unsent {
             unsent.due = unsent.due.saturating_sub(ahead);
         }
+        if let Some((at, length)) = &mut self.failed.pause {
+            *at = now.saturating_add(*length).min(*at);
+        }
         self.behavior.set_back(ahead);
         self.now = now;
         // Results wait for the start, because their connections may not be there yet.
@@ -339,7 +438,14 @@ impl Operator for Runner {
         let unsent = self.unsent.iter().map(|unsent| unsent.results.len() as u64);
         let mut gauges = self.behavior.gauges();
         gauges.extend(self.settings.window.map(|_| ("unsent", unsent.sum())));
-        gauges.extend((self.settings.dead_max > 0).then_some(("dead", self.dead.len() as u64)));
+        if self.settings.queue.is_some() {
+            let Failed { ticks, pause } = &self.failed;
+            gauges.extend([
+                ("ticks", ticks.len() as u64),
+                ("dead", self.dead.len() as u64),
+                ("stopped", u64::from(!ticks.is_empty() && pause.is_none())),
+            ]);
+        }
         gauges
     }
 
@@ -350,11 +456,15 @@ impl Operator for Runner {
             self.now,
             waiting,
             self.behavior.save()?,
+            &self.failed,
         ))
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        let (behavior, now, waiting, own): (String, _, _, Vec<u8>) = load(state)?;
+        // A state of an earlier version ends before `Failed`. Bytes after the end of a state are ignored.
+        let state = [state, &save(&Failed::default())?].concat();
+        let (behavior, now, waiting, own, mut failed): (String, _, _, Vec<u8>, Failed) =
+            load(&state)?;
         let ((inputs, outputs), unsent, dead): ((Vec<String>, Vec<Output>), VecDeque<_>, Vec<_>) =
             waiting;
         let layout = self.layout();
@@ -363,11 +473,13 @@ impl Operator for Runner {
                 "the saved state is that of another template".into(),
             ));
         }
-        if (!dead.is_empty() && inputs != layout.0) || (!unsent.is_empty() && outputs != layout.1) {
+        let ticks = dead.len() + failed.ticks.len();
+        if (ticks > 0 && inputs != layout.0) || (!unsent.is_empty() && outputs != layout.1) {
             return Err(BuildError("its ports have changed".into()));
         }
         self.behavior.load(&own)?;
-        (self.now, self.unsent, self.dead) = (now, unsent, dead);
+        failed.pause.take_if(|_| self.settings.queue.is_none());
+        (self.now, self.unsent, self.dead, self.failed) = (now, unsent, dead, failed);
         Ok(())
     }
 }

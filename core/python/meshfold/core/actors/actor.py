@@ -20,6 +20,7 @@ from typing import (
     overload,
 )
 
+from meshfold.core.actors.port_check import check_port_uses
 from meshfold.core.actors.ports import PORTS_MAX, In, Out, Var, Wait, check_wait, ports_of
 from meshfold.core.errors import WiringError
 
@@ -90,7 +91,8 @@ class Actor:
     Two nested dataclasses have a meaning. `State` is the type of `tick.state`: it needs defaults for all fields, and belongs to
     the operator's checkpoint. `Config` is the type of `config`.
 
-    :raises WiringError: when a subclass is defined with ports or a `wait` that are not valid
+    :raises WiringError: when a subclass is defined with ports or a `wait` that are not valid, or the source of one of its
+        methods names a port that it does not declare
     """
 
     #: When the actor has a tick. `any`: for each event. `zip`: when every input has an event, with the oldest of each.
@@ -136,6 +138,8 @@ class Actor:
                     fix="use several actors",
                     item=cls.__name__,
                 )
+        if not cls.defines("ports") and "_source" not in vars(cls):
+            check_port_uses(cls, HOOKS)
 
     def run(self, tick: Tick[Any]) -> Awaitable[None] | None:
         """Process one tick. This and the next four methods may be coroutines."""

@@ -336,7 +336,7 @@ class Network(Closing):
             before = self._design.use_of(name).spec
             kind = actor.kind if isinstance(actor, Blueprint) else actor
             apart = issubclass(kind if isinstance(kind, type) else type(kind), NativeActor)
-            names = ["on"] if apart else ["on", "on_failure"]
+            names = ["on", "on_failure"]
             if (
                 not apart
                 and not isinstance(actor, Network | NetworkTemplate)
@@ -491,8 +491,7 @@ class Network(Closing):
         :raises WiringError: if no such actor runs here
         """
         for actor in self._installed(name):
-            if actor.step is not None:
-                actor.step.control("resume")
+            actor.resume()
 
     # Look
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TypeAlias
 
 import msgspec
 from meshfold.core.errors import WiringError
 
-__all__ = ("DeadLetter", "Policy", "Restart", "Retry", "Skip", "Stop", "chain")
+__all__ = ("DeadLetter", "Escalation", "Policy", "Restart", "Retry", "Skip", "Stop", "chain")
 
 
 class _Policy(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields=True, omit_defaults=True):
@@ -35,15 +36,15 @@ class Stop(_Policy, frozen=True, tag="stop"):
 class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
     """Put the tick aside, publish the reason on the output `dead_letters`, and continue. `Network.redrive` repeats it.
 
-    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor. A native template
-        continues instead, and reports each further failure without keeping it
-    :raises WiringError: if the capacity is below 1
+    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor. With 0, the reason
+        is published, nothing is kept, and the actor never stops
+    :raises WiringError: if the capacity is negative
     """
 
     capacity: int = 1024
 
     def __post_init__(self) -> None:
-        self._at_least(capacity=1)
+        self._at_least(capacity=0)
 
 
 class Retry(_Policy, frozen=True, tag="retry"):
@@ -77,7 +78,8 @@ class Retry(_Policy, frozen=True, tag="retry"):
 class Restart(_Policy, frozen=True, tag="restart"):
     """Call `stop` and `start` of the actor, then repeat the tick with the state of the last complete one.
 
-    An actor that was added as a class gets a new instance, and one that runs in a process gets a new process.
+    An actor that was added as a class gets a new instance, and one that runs in a process gets a new process. A native
+    template only repeats the tick.
 
     :param times: the most restarts in `within` seconds
     :param then: what happens instead of one more
@@ -110,3 +112,43 @@ def chain(policy: object) -> list[Policy]:
         fix="use Skip(), Retry(), Restart(), DeadLetter() or Stop()",
         item="on_failure",
     )
+
+
+class Escalation:
+    """Chooses among the policy of an actor and those that follow it."""
+
+    __slots__ = ("_restarts", "policies")
+
+    def __init__(self, policies: list[Policy]) -> None:
+        self.policies = policies
+        #: the times of the latest restarts in ns, by the position of their policy
+        self._restarts: dict[int, deque[int]] = {}
+
+    def choose(self, attempt: int, dead: int, now: int) -> tuple[Policy, float]:
+        """Return the first policy that is not used up, and the seconds until the next attempt.
+
+        :param dead: how many dead letters the actor has
+        :param now: the steady time in ns
+        """
+        for position, policy in enumerate(self.policies):
+            match policy:
+                case Retry() if attempt <= policy.times:
+                    return policy, policy.pause(attempt)
+                case Restart() if attempt <= policy.times and self._may_restart(position, policy, now):
+                    return policy, 0.0
+                case Retry() | Restart():
+                    attempt = max(attempt - policy.times, 1)
+                case DeadLetter() if dead >= policy.capacity > 0:
+                    break
+                case _:
+                    return policy, 0.0
+        return Stop(), 0.0
+
+    def _may_restart(self, position: int, policy: Restart, now: int) -> bool:
+        times = self._restarts.setdefault(position, deque())
+        while times and now - times[0] >= policy.within * 1e9:
+            times.popleft()
+        if len(times) >= policy.times:
+            return False
+        times.append(now)
+        return True

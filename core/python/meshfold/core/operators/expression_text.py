@@ -14,11 +14,10 @@ import warnings
 from typing import Any, Final
 
 from meshfold.core.errors import WiringError
+from meshfold.core.operators.expression_form import DEPTH_MAX, apply, operation_of
 
-__all__ = ("DEPTH_MAX", "FUNCTIONS", "apply", "parse", "select", "unparse")
+__all__ = ("FUNCTIONS", "parse", "select", "unparse")
 
-#: How deeply operations may be nested.
-DEPTH_MAX: Final = 48
 _CHARACTERS_MAX: Final = 16_384
 
 #: The least and the greatest number of arguments of each function.
@@ -61,11 +60,6 @@ _NAMES: Final[dict[str, Any]] = {
     "false": False,
     "null": None,
 }
-
-
-def apply(name: str, *args: Any) -> Any:
-    """Return the form of an operation or a function."""
-    return {"op": name, "args": list(args)}
 
 
 def select(form: Any, step: Any) -> Any:
@@ -137,7 +131,7 @@ class _Reader:
             case ast.Name(name):
                 return _NAMES.get(name, {"field": [name]})
             case ast.Attribute(owner, name):
-                return select(self.form(owner, depth + 1), name)
+                return select(self.form(owner, depth + (not isinstance(owner, ast.Name))), name)
             case ast.Subscript(owner, step):
                 return select(self.form(owner, depth + 1), self.form(step, depth + 1))
             case _:
@@ -208,14 +202,14 @@ class _Reader:
 
 def unparse(form: Any) -> str:
     """Return a text that `parse` reads as an expression with the same meaning."""
+    if operation := operation_of(form):
+        return _operation_text(*operation)
     if not isinstance(form, dict):
         return repr(form)
     if "field" in form:
         return "value" + "".join(f".{step}" if _is_name(step) else f"[{step!r}]" for step in form["field"])
     if "float" in form:
         return str(form["float"])
-    if "op" in form:
-        return _operation_text(form["op"], form["args"])
     return "event_time" if "time" in form else str(next(iter(form)))
 
 
@@ -238,5 +232,5 @@ def _operation_text(name: str, args: list[Any]) -> str:
 
 def _operand(form: Any) -> str:
     text = unparse(form)
-    loose = isinstance(form, dict) and form.get("op") in (*_OPERATORS.values(), "not")
+    loose = (operation := operation_of(form)) and operation[0] in (*_OPERATORS.values(), "not")
     return f"({text})" if loose or text.startswith("-") else text

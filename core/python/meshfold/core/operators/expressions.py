@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeAlias, Union
 
 from meshfold._native import plain_scalar
 from meshfold.core.errors import WiringError
+from meshfold.core.operators.expression_form import apply
 
 __all__ = (
     "Aggregate",
@@ -77,10 +78,10 @@ class Expr:
         return unparse(self._form)
 
     def _op(self, name: str, *others: Operand) -> Expr:
-        return Expr({"op": name, "args": [self._form, *(form_of(other) for other in others)]})
+        return Expr(apply(name, self._form, *(form_of(other) for other in others)))
 
     def _reversed(self, name: str, other: Operand) -> Expr:
-        return Expr({"op": name, "args": [form_of(other), self._form]})
+        return Expr(apply(name, form_of(other), self._form))
 
     def __add__(self, other: Operand) -> Expr:
         return self._op("+", other)
@@ -339,7 +340,7 @@ def expression(text: str) -> Expr:
     70.3
 
 
-    :raises WiringError: if the text is not an expression, has more than 16,384 characters or more than 48 levels. The message
+    :raises WiringError: if the text is not an expression, has more than 16,384 characters or more than 64 levels. The message
         shows the position, which is also in the fields `line` and `column`
     """
     from meshfold.core.operators.expression_text import parse
@@ -349,7 +350,7 @@ def expression(text: str) -> Expr:
 
 def if_else(condition: Expr, then: Operand, otherwise: Operand) -> Expr:
     """Return an expression for one of two values. The other one is not evaluated."""
-    return Expr({"op": "if_else", "args": [form_of(condition), form_of(then), form_of(otherwise)]})
+    return Expr(apply("if_else", form_of(condition), form_of(then), form_of(otherwise)))
 
 
 def field(*path: str | int) -> Expr:
@@ -381,12 +382,12 @@ event_time: Final = Expr({"time": True})
 
 def least(a: Operand, b: Operand) -> Expr:
     """Return an expression for the smaller of two values."""
-    return Expr({"op": "min", "args": [form_of(a), form_of(b)]})
+    return Expr(apply("min", form_of(a), form_of(b)))
 
 
 def greatest(a: Operand, b: Operand) -> Expr:
     """Return an expression for the greater of two values."""
-    return Expr({"op": "max", "args": [form_of(a), form_of(b)]})
+    return Expr(apply("max", form_of(a), form_of(b)))
 
 
 @dataclass(frozen=True, slots=True)

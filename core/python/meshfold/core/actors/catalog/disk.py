@@ -6,17 +6,22 @@ No link is followed here. One that appears after the check is an error, and cann
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import hashlib
 import os
-import shutil
 import stat
 from collections.abc import Generator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-__all__ = ("Draft", "open_to_read")
+__all__ = ("Draft", "open_to_read", "repair")
 
 #: Opens a folder on the way. With `O_PATH`, that needs no right to list it.
 _PASS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
+#: Files are copied and compared in parts of this size.
+_PART_BYTES: Final = 1 << 20
+#: A journal has what is being appended, and then in so many bytes where it begins.
+_OFFSET_BYTES: Final = 8
 
 
 @contextlib.contextmanager
@@ -58,6 +63,44 @@ def open_to_read(path: Path) -> BinaryIO:
         return os.fdopen(_open(folder, path.name, os.O_RDONLY), "rb")
 
 
+def repair(target: Path) -> None:
+    """Remove the part of a value that was being appended during a crash. Raises `OSError`."""
+    with contextlib.suppress(FileNotFoundError), _folder_of(target) as folder:
+        os.stat(_journal_of(target.name), dir_fd=folder)
+        with _whole(folder, target.name):
+            pass
+
+
+def _journal_of(name: str) -> str:
+    return f".meshfold-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}.append"
+
+
+@contextlib.contextmanager
+def _whole(folder: int, name: str) -> Generator[int]:
+    """Open and lock a file to append to it. Before and afterwards, take back an append that is not complete."""
+    with contextlib.ExitStack() as stack:
+        target = _open(folder, name, os.O_RDWR | os.O_CREAT | os.O_APPEND)
+        stack.callback(os.close, target)
+        fcntl.flock(target, fcntl.LOCK_EX)
+        _roll_back(folder, name, target)
+        stack.callback(_roll_back, folder, name, target)
+        yield target
+
+
+def _roll_back(folder: int, name: str, target: int) -> None:
+    """Remove the journal. If the file ends with a part of it, remove that first. What others have written stays."""
+    with contextlib.suppress(FileNotFoundError):
+        with os.fdopen(_open(folder, _journal_of(name), os.O_RDONLY), "rb") as journal:
+            size = journal.seek(-_OFFSET_BYTES, os.SEEK_END)
+            begin, end = int.from_bytes(journal.read()), os.fstat(target).st_size
+            journal.seek(0)
+            parts = (os.pread(target, _PART_BYTES, at) for at in range(begin, end, _PART_BYTES))
+            if begin < end < begin + size and all(part == journal.read(len(part)) for part in parts):
+                os.ftruncate(target, begin)
+                os.fsync(target)
+        os.unlink(_journal_of(name), dir_fd=folder)
+
+
 class Draft:
     """A temporary file beside its target. The target changes only in `replace` and `append`. All methods raise `OSError`."""
 
@@ -74,28 +117,31 @@ class Draft:
 
     def replace(self) -> int:
         """Make the draft the target, on disk. Return its size."""
-        self.file.flush()
-        os.fsync(self.file.fileno())
-        os.replace(self._name, self.target.name, src_dir_fd=self._folder, dst_dir_fd=self._folder)
-        _sync(self._folder)
+        self._rename(self.target.name)
         return self.file.tell()
 
     def append(self) -> int:
         """Add the draft to the target, on disk. Return the size of the target. After an error, it has its old size."""
-        self.file.seek(0)
-        opened = _open(self._folder, self.target.name, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        self._stack.callback(os.close, opened)
-        before = os.fstat(opened).st_size
-        try:
-            with os.fdopen(opened, "ab", closefd=False) as target:
-                shutil.copyfileobj(self.file, target)
-            os.fsync(opened)
-        except OSError:
-            os.ftruncate(opened, before)
-            raise
-        if not before:
-            _sync(self._folder)
-        return os.fstat(opened).st_size
+        with _whole(self._folder, self.target.name) as target:
+            size, before, done = self.file.tell(), os.fstat(target).st_size, 0
+            self.file.write(before.to_bytes(_OFFSET_BYTES))
+            self._rename(_journal_of(self.target.name))
+            try:
+                while done < size:
+                    done += os.write(
+                        target, os.pread(self.file.fileno(), min(size - done, _PART_BYTES), done)
+                    )
+                os.fsync(target)
+            except OSError:
+                os.ftruncate(target, before)
+                raise
+            return os.fstat(target).st_size
+
+    def _rename(self, name: str) -> None:
+        self.file.flush()
+        os.fsync(self.file.fileno())
+        os.replace(self._name, name, src_dir_fd=self._folder, dst_dir_fd=self._folder)
+        _sync(self._folder)
 
     def close(self) -> None:
         """Remove what is left of the draft."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from meshfold.core.actors.actor import Actor
 from meshfold.core.actors.catalog.bodies import JSON, body_of
-from meshfold.core.actors.catalog.disk import Draft, open_to_read
+from meshfold.core.actors.catalog.disk import Draft, open_to_read, repair
 from meshfold.core.actors.catalog.entry import Entry, Size
 from meshfold.core.actors.catalog.port_types import port_type
 from meshfold.core.actors.effects import Effects
@@ -84,7 +84,7 @@ class WriteFile(Actor):
 
     Bytes and texts are written as they are, and other values as a line of JSON. The file is replaced atomically and is on disk
     before `info` is emitted. A stream that breaks, or is unfinished when the network stops, is a failure and changes nothing.
-    With `append`, a crash may leave a part of the last value, or repeat it.
+    With `append`, the next start removes a value that a crash has cut off. A tick that runs again appends again.
     """
 
     in_ = In[Any](port_type("in", "value or bytes"))
@@ -104,8 +104,10 @@ class WriteFile(Actor):
         self._ended: deque[bytes] = deque(maxlen=_ENDED_MAX)
 
     def start(self, tick: Tick[None]) -> None:
-        """Refuse to start if the file is not allowed."""
-        (self.effects or Effects()).check_path(self.config.path)
+        """Refuse to start if the file is not allowed, and repair it after a crash."""
+        path = (self.effects or Effects()).check_path(self.config.path)
+        if self.config.append:
+            repair(path)
 
     def stop(self) -> None:
         """Remove the drafts of unfinished streams. Their next frame is a failure."""

@@ -35,14 +35,17 @@ def each() -> Program:
     return Program("each", window=CAPACITY_EVENTS)
 
 
-@native("in value, flush pulse", "out list, count int", count=100, seconds=5)
+@native("in any, flush pulse", "out list or array, count int", count=100, seconds=5)
 def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
     """Gathers events in a list, and emits it with its length. An empty list is never emitted.
 
     That happens at `count` events, at `flush`, `seconds` after its first event, before it exceeds 64 MiB, and when the network
-    drains.
+    drains. NumPy arrays of a fixed shape become one array with a further axis in front. Other values without a JSON form become
+    a `list[bytes]`.
     """
-    return Program("collect", {"count": count, "wait": seconds and nanoseconds(seconds, "seconds")})
+    return Program(
+        "collect", {"count": count, "wait": seconds and nanoseconds(seconds, "seconds")}, gathers=True
+    )
 
 
 @native("in list", "head value, tail list, count int")

@@ -12,7 +12,14 @@ import msgspec
 from meshfold._native import check_stage
 from meshfold.core.actors.actor import Actor, Native, NativeActor
 from meshfold.core.actors.catalog.entry import Entry, port_words
-from meshfold.core.actors.catalog.port_types import check_schema, number_schema, port_type, values_taken
+from meshfold.core.actors.catalog.port_types import (
+    check_schema,
+    gathered_schema,
+    is_binary,
+    number_schema,
+    port_type,
+    values_taken,
+)
 from meshfold.core.actors.catalog.program import Program, require
 from meshfold.core.actors.ports import CAPACITY_EVENTS, In, Out, Var, schema_of
 from meshfold.core.errors import SchemaMismatch, WiringError
@@ -90,14 +97,19 @@ class _Template(NativeActor):
             "two ports have one name, or one has none",
             "rename it",
         )
-        settings = self._settings(dict.fromkeys(self._outputs, schema_of(Any)), wired=True)
+        settings = self._settings(dict.fromkeys(names, schema_of(Any)), wired=True)
         why = check_stage("template", json.dumps(settings, allow_nan=False))
         require(why is None, f"{why}", "see the reference of the templates")
 
-    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Var]:
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:
         words = {**self._inputs, **self._outputs}
         for port in filter(known.__contains__, words):
             check_schema(f"{self.added_as}.{port}", words[port], known[port])
+        if self._program.gathers:
+            parts = {port: known[port] for port, word in self._inputs.items() if word == "any"}
+            whole = gathered_schema(words["out"], parts, joined=self.wait != "any")
+            # The engine cannot convert arrays.
+            return {"out": whole if known.get("out", whole).kind == "numpy" else Var("out", default=whole)}
         numbers = [port for port, word in self._outputs.items() if word == "num"]
         if not numbers:
             return {}
@@ -130,13 +142,22 @@ class _Template(NativeActor):
         return Native([Stage("tick", waiting, ports), Stage("template", settings, sides=sides)])
 
     def _settings(self, schemas: Mapping[str, Schema[Any]], *, wired: bool) -> dict[str, Any]:
-        """Return the configuration of the stage, for outputs with these schemas."""
+        """Return the configuration of the stage, for ports with these schemas."""
         program = self._program
         own = program.settings if wired or not program.unwired else {**program.settings, **program.unwired}
+        inputs: dict[str, dict[str, Any]] = {
+            port: {"name": port, "takes": values_taken(word)} for port, word in self._inputs.items()
+        }
+        if program.gathers and schemas["out"].kind == "numpy":
+            own = {**own, "stack": True}
+        else:
+            for port, word in self._inputs.items():
+                if word == "any" and is_binary(schemas[port]):
+                    inputs[port]["base64"] = True
         return {
             "behavior": program.behavior,
             "with": msgspec.to_builtins(own, enc_hook=form_of),
-            "inputs": [{"name": port, "takes": values_taken(word)} for port, word in self._inputs.items()],
+            "inputs": [*inputs.values()],
             "outputs": [
                 {
                     "name": port,

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Mapping
+from types import GenericAlias
+from typing import Any, Final, NamedTuple, TypedDict, cast
 
 from meshfold.core.actors.ports import Var, schema_of
 from meshfold.core.actors.streams.frames import FRAMES
 from meshfold.core.errors import SchemaMismatch
 from meshfold.core.schema import Schema
 
-__all__ = ("check_schema", "number_schema", "port_type", "values_taken")
+__all__ = ("check_schema", "gathered_schema", "is_binary", "number_schema", "port_type", "values_taken")
 
 
 class _Type(NamedTuple):
@@ -24,6 +25,7 @@ class _Type(NamedTuple):
 _TYPES: Final = {
     "T": _Type(),
     "pulse": _Type(),
+    "any": _Type(),
     "stream": _Type(),
     "value": _Type(("json", "float", "int", "bool", "str")),
     "value or bytes": _Type(("json", "float", "int", "bool", "str", "bytes")),
@@ -34,6 +36,7 @@ _TYPES: Final = {
     "text": _Type(("str", "json"), str, ("text",)),
     "bytes": _Type(("bytes",), bytes, ("bytes",)),
     "list": _Type(("json",), Any, ("list",)),
+    "list or array": _Type(("json", "numpy"), Any, ("list",)),
     "object": _Type(("json",), Any, ("object",)),
     "bool or num": _Type(("bool", "float", "int", "json"), Any, ("bool", "number")),
     "text or object": _Type(("str", "json"), Any, ("text", "object")),
@@ -79,6 +82,31 @@ def number_schema(inputs: Iterable[Schema[Any]]) -> Schema[Any]:
     if all(kind in ("int", "integer") for kind in kinds):
         return schema_of(int)
     return schema_of(float if any(kind in ("float", "number") for kind in kinds) else Any)
+
+
+def is_binary(schema: Schema[Any]) -> bool:
+    """Return whether the values of a schema can be part of JSON only as their bytes."""
+    return schema.kind not in _TYPES["value"].kinds
+
+
+def gathered_schema(word: str, inputs: Mapping[str, Schema[Any]], *, joined: bool) -> Schema[Any]:
+    """Return the schema for a list or an object of the values of some inputs.
+
+    :param joined: whether it has one value of each input
+    """
+    first = next(iter(inputs.values()))
+    if word == "list or array" and first.kind == "numpy":
+        codec: Any = first.codec
+        if None not in codec.axes:
+            return Schema.numpy(codec.dtype, (None, *codec.axes))
+    parts: dict[str, Any] = {port: bytes if is_binary(schema) else Any for port, schema in inputs.items()}
+    if bytes not in parts.values():
+        return schema_of(Any)
+    if Any not in parts.values():
+        return schema_of(dict[str, bytes] if word == "object" else list[bytes])
+    if word == "object":
+        return schema_of(cast("Any", TypedDict)("Merged", parts, total=joined))
+    return schema_of(GenericAlias(tuple, tuple(parts.values())) if joined else Any)
 
 
 def _shape(schema: Schema[Any]) -> dict[str, Any]:

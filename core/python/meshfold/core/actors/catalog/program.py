@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from meshfold.core.errors import WiringError
-from meshfold.core.operators.expression_text import apply
+from meshfold.core.operators.expression_form import apply
 from meshfold.core.operators.expressions import Expr, form_of, value
 
 __all__ = ("Formula", "Program", "call", "data", "formulas", "named_outputs", "record", "require")
@@ -24,6 +24,7 @@ class Program:
     :param window: results wait for credit, and so many events of an input may wait with them
     :param on_floats: an expression that does the same from one float port to another, and cannot fail. The engine can
         evaluate it for many events at once
+    :param gathers: its first output has the values of its inputs, whose types decide its own
     :param unwired: further settings for the case that no input is connected
     """
 
@@ -34,6 +35,7 @@ class Program:
     wait: Literal["any", "zip", "latest"] = "any"
     window: int | None = None
     on_floats: Expr | None = None
+    gathers: bool = False
     unwired: Mapping[str, Any] | None = None
 
 

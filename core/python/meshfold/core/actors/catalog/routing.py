@@ -65,7 +65,7 @@ def gate(open_: bool = True, invert: bool = False, paired: bool = False) -> Prog
     return Program("gate", {"open": open_, "opens": value.to_bool() != invert})
 
 
-@native("a value, b value", "out object", inputs=["order", "offer"], wait="zip")
+@native("a any, b any", "out object", inputs=["order", "offer"], wait="zip")
 def merge(
     inputs: int | list[str] = 2,
     wait: Literal["any", "zip", "latest"] = "any",
@@ -74,7 +74,7 @@ def merge(
     """Joins the values of several inputs: in an object by their names, or in a list in their order.
 
     `inputs` is their names, or their number, up to 64. Then they are a to z, aa, ab and so on. With `wait` = any, each result has
-    one value. In Python, write `as_`.
+    one value. A value without a JSON form, such as an array, is there as its bytes. In Python, write `as_`.
     """
     count = inputs if isinstance(inputs, int) else len(set(inputs))
     letters = [first + second for first in ("", "a", "b") for second in string.ascii_lowercase]
@@ -90,8 +90,8 @@ def merge(
 
     alone = [Formula(0, joined({name: value}), input=at) for at, name in enumerate(names)]
     together = [joined({name: value[at] for at, name in enumerate(names)})]
-    ports = {"inputs": dict.fromkeys(names, "value"), "outputs": {"out": as_}}
-    return formulas(*(alone if wait == "any" else together), wait=wait, **ports)
+    ports = {"inputs": dict.fromkeys(names, "any"), "outputs": {"out": as_}}
+    return formulas(*(alone if wait == "any" else together), wait=wait, gathers=True, **ports)
 
 
 @native("in pulse", "out object", event="alarm", data={"level": 1})

@@ -17,7 +17,8 @@ from meshfold.core.actors.catalog.program import (
     record,
     require,
 )
-from meshfold.core.operators.expression_text import DEPTH_MAX, select
+from meshfold.core.operators.expression_form import DEPTH_MAX
+from meshfold.core.operators.expression_text import select
 from meshfold.core.operators.expressions import (
     Expr,
     if_else,

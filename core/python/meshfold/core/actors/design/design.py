@@ -7,11 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from meshfold.core.actors.actor import Blueprint, NativeActor
 from meshfold.core.actors.design.member import Member, another, make_member, settings_of
 from meshfold.core.actors.design.topology import Topology
 from meshfold.core.actors.names import check_name, unknown
-from meshfold.core.actors.policy import DeadLetter, Policy, chain
 from meshfold.core.actors.ports import In, Out, Var
 from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
 from meshfold.core.errors import QueueFull, WiringError
@@ -281,7 +279,7 @@ class Design:
                 given.spec,
                 config={**given.spec.config, **settings.get(actor, {})},
                 on=given.spec.on or outer.on,
-                on_failure=given.spec.on_failure or _inherited(outer.on_failure, given.source),
+                on_failure=given.spec.on_failure or outer.on_failure,
             )
             again = replace(given, source=another(given.source, f"{name}.{actor}"), spec=spec)
             made._actors[actor] = (again, self._make(f"{name}.{actor}", again))
@@ -291,14 +289,6 @@ class Design:
             member = made.topology.members[actor]
             member.types = {**member.types, own: schema}
         return made
-
-
-def _inherited(policy: Policy | None, source: object) -> Policy | None:
-    """Return what applies to an actor of the policy of its subgraph. Native actors only keep dead letters."""
-    kind = source.kind if isinstance(source, Blueprint) else source
-    if policy is None or not issubclass(kind if isinstance(kind, type) else type(kind), NativeActor):
-        return policy
-    return next((one for one in chain(policy) if isinstance(one, DeadLetter)), None)
 
 
 def _members(name: str, made: Member | Design) -> dict[str, Member]:

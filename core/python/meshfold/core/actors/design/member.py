@@ -231,11 +231,6 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
         )
     if run == "native":
         refuse(spec.run not in (None, "inline"), "runs in the engine", "leave out run=")
-        refuse(
-            not isinstance(member.policies[0], Skip | DeadLetter),
-            "runs in the engine, where a repeated tick would fail in the same way",
-            "use on_failure=Skip() or DeadLetter()",
-        )
         return
     refuse(
         member.streams and run not in ("thread", "loop"), "has byte streams", "run it in a thread or a loop"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from meshfold.core.actors.design.member import DEAD_LETTERS
+from meshfold.core.actors.reflow.generator import item_expression
 from meshfold.core.actors.reflow.parameters import TRANSLATIONS
 from meshfold.core.actors.reflow.settings import Settings
 
-__all__ = ("COMPONENTS", "INPUTS", "OUTPUTS", "Component")
+__all__ = ("COMPONENTS", "INPUTS", "OUTPUTS", "Adapter", "Component")
 
 #: New names of ports, unless the template has a port of the old name.
 INPUTS: Final[dict[str, str]] = dict.fromkeys(
@@ -20,6 +22,14 @@ OUTPUTS: Final = {"metadata": "info"} | dict.fromkeys(
 )
 
 
+class Adapter(NamedTuple):
+    """A template behind an output, which gives its values the form that they had in reflow."""
+
+    output: str
+    template: str
+    config: dict[str, Any]
+
+
 @dataclass(frozen=True, slots=True)
 class Component:
     """How a component is imported.
@@ -28,6 +38,7 @@ class Component:
     :param settings: the settings that keep their value, as `name` or `old:new`
     :param defaults: parameters that make the template behave like the component
     :param differs: how the template still behaves differently
+    :param fields: outputs that are now a field of another one, as `old:output.field`
     """
 
     template: str
@@ -35,10 +46,21 @@ class Component:
     settings: str = ""
     defaults: Mapping[str, Any] = field(default_factory=dict[str, Any])
     differs: str = ""
+    fields: str = ""
 
     def port(self, name: str) -> str:
         """Return the new name of a port."""
         return _pairs(self.ports).get(name, name)
+
+    def adapters(self, settings: Settings) -> dict[str, Adapter]:
+        """Return the outputs that need a further actor, by their old names. Raises the same error as `parameters`."""
+        found: dict[str, Adapter] = {}
+        for old, new in _pairs(f"error:{DEAD_LETTERS}.error {self.fields}").items():
+            output, _, name = new.partition(".")
+            found[old] = Adapter(output, "compute", {"expression": name})
+        if self.template == "sequence" and (item := item_expression(settings)):
+            found["output"] = Adapter("out", "map_items", {"do": item})
+        return found
 
     def parameters(self, settings: Settings) -> dict[str, Any]:
         """Return the parameters of the template.
@@ -112,7 +134,12 @@ COMPONENTS: Final = {
         differs="the content type decides whether a response is JSON",
     ),
     "server_request": Component(
-        "http_listen", "body:request", "path", {"path": "/webhook"}, "it listens, and emits the whole request"
+        "http_listen",
+        "body:request",
+        "path",
+        {"path": "/webhook"},
+        "it listens, and emits the whole request",
+        "headers:request.headers params:request.query method:request.method url:request.path",
     ),
     "server_response": Component(
         "http_reply",
@@ -130,7 +157,9 @@ COMPONENTS: Final = {
         "query_items",
         differs="missing values are sorted last, and groups are in the order of their first item",
     ),
-    "generator": Component("sequence"),
+    "generator": Component(
+        "sequence", differs="params and info have the names of its parameters, such as kind"
+    ),
     "rules_engine": Component("rules", differs=f"{_PLAIN}, and with OR one group must hold"),
     "json_parser": Component("parse_json", "", "path", differs="a path that is not there is a failure"),
     "regex_matcher": Component(
@@ -144,7 +173,7 @@ COMPONENTS: Final = {
         "now", "output:parts timestamp:time formatted:text", "format", differs="time is in nanoseconds"
     ),
     "file_load": Component("read_file", "", "path"),
-    "file_save": Component("write_file", "", "path createDirs:make_folders"),
+    "file_save": Component("write_file", "", "path createDirs:make_folders", fields="path:info.path"),
     "bytes_to_stream": Component("to_stream", "", "chunkSize:chunk contentType:content_type"),
     "stream_to_bytes": Component("from_stream", differs="more than 64 MiB are a failure"),
     "stream_tee": Component("tee", "stream_a:a stream_b:b", "bufferSize:buffer"),

@@ -16,8 +16,9 @@ from meshfold.core.actors.files.document import value_from
 from meshfold.core.actors.files.placeholder import PLACEHOLDER, Placeholder
 from meshfold.core.actors.files.syntax import convert, parse
 from meshfold.core.actors.names import unknown
+from meshfold.core.actors.policy import DeadLetter
 from meshfold.core.actors.ports import schema_of
-from meshfold.core.actors.reflow.components import COMPONENTS, INPUTS, OUTPUTS, Component
+from meshfold.core.actors.reflow.components import COMPONENTS, INPUTS, OUTPUTS, Adapter, Component
 from meshfold.core.actors.reflow.export import Connection, End, Export, Process, untagged
 from meshfold.core.actors.reflow.settings import Settings, no_equivalent
 from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
@@ -58,6 +59,10 @@ class Importer:
         self._design = Design(self._name(str(self._export.properties.get("name") or "imported"), ()), effects)
         self._names: dict[str, str] = {}
         self._components: dict[str, Component] = {}
+        #: the outputs of adapters, by the actor and the old name of its output
+        self._adapted: dict[tuple[str, str], str] = {}
+        #: the adapters that are needed, by the same keys
+        self._adapters: dict[tuple[str, str], Adapter] = {}
         self._initial: list[InitialSpec] = []
         #: the ports that the export uses, by process and side
         self._used: dict[tuple[str, bool], dict[str, None]] = {}
@@ -109,7 +114,7 @@ class Importer:
             if process.component in self._actors:
                 self._own_actor(name, process.component, settings)
             else:
-                self._template(name, process.component, settings)
+                self._template(name, process.component, settings, self._used.get((key, False), ()))
             self._keep(name, settings.unread)
             return
         inputs, outputs = (list(self._used.get((key, side), ())) for side in (True, False))
@@ -129,20 +134,40 @@ class Importer:
         config = {setting: settings.get(setting) for setting in known if setting in settings.unread}
         self._design.add(name, Use(source, ActorSpec(use=use, config=config), {}))
 
-    def _template(self, name: str, old: str, settings: Settings) -> None:
+    def _template(self, name: str, old: str, settings: Settings, outputs: Container[str]) -> None:
         component = COMPONENTS.get(old.removeprefix("tpl_")) if old.startswith("tpl_") else None
         if component is None:
             raise no_equivalent("the component")
-        config = component.parameters(settings)
-        self._design.add(
-            name,
-            Use(template(component.template, **config), ActorSpec(use=component.template, config=config), {}),
-        )
+        config, adapters = component.parameters(settings), component.adapters(settings)
+        if (
+            "error_port" in config
+            or component.template in ("http_request", "rules")
+            or "error" not in outputs
+        ):
+            del adapters["error"]
+        self._add(name, component.template, config, DeadLetter(0) if "error" in adapters else None)
+        self._adapters |= {(name, port): adapter for port, adapter in adapters.items()}
         self._components[name] = component
         listed = ", ".join(f"{key}={json.dumps(value):.200}" for key, value in config.items())
         self.changes.append(f"{name}: {old} is now {component.template}({listed})")
         if component.differs:
             self.changes.append(f"{name}: unlike in reflow, {component.differs}")
+
+    def _add(self, name: str, use: str, config: dict[str, Any], policy: DeadLetter | None = None) -> None:
+        self._design.add(
+            name, Use(template(use, **config), ActorSpec(use=use, config=config, on_failure=policy), {})
+        )
+
+    def _adapt(self, name: str, old: str) -> str:
+        """Return the output of an adapter. It is added when it is first used."""
+        if (name, old) not in self._adapted:
+            output, use, config = self._adapters[name, old]
+            added = self._name(f"{name:.24}_{old}", self._design.topology.members)
+            self._add(added, use, config)
+            self._connect(f"{name}.{output}", f"{added}.in")
+            self.changes.append(f"{added}: added, to make the port {old} of {name} from {output}")
+            self._adapted[name, old] = f"{added}.out"
+        return self._adapted[name, old]
 
     # Connections
 
@@ -165,10 +190,7 @@ class Importer:
             self._connect(source, sink)
         except SchemaMismatch:
             name = self._name(f"to_{_plain(sink)}", self._design.topology.members)
-            config = {"expression": "value"}
-            self._design.add(
-                name, Use(template("compute", **config), ActorSpec(use="compute", config=config), {})
-            )
+            self._add(name, "compute", {"expression": "value"})
             self.changes.append(f"{name}: added, to convert the values of {source} for {sink}")
             self._connect(source, f"{name}.in")
             self._connect(f"{name}.out", sink)
@@ -189,6 +211,8 @@ class Importer:
         if end.node_id not in self._names:
             raise unknown("process", end.node_id, islice(self._names, 100))
         name, old = self._names[end.node_id], self._fold(end.port)
+        if not is_input and (name, old) in self._adapters:
+            return self._adapt(name, old)
         member, component = self._design.topology.members[name], self._components.get(name)
         ports = {self._fold(own): own for own in (member.inputs if is_input else member.outputs)}
         candidates = [

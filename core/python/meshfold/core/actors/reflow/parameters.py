@@ -6,6 +6,7 @@ import re
 from typing import Any, Final, TypeAlias
 
 from meshfold.core.actors.reflow.conditions import Rule, Rules, field_of
+from meshfold.core.actors.reflow.generator import sequence
 from meshfold.core.actors.reflow.machine import machine
 from meshfold.core.actors.reflow.settings import Settings, choose, no_equivalent
 
@@ -38,12 +39,6 @@ _CONVERSIONS: Final = {
     "extract_field": "field",
     "set_field": "set",
     "template": "template",
-}
-#: The defaults of each kind of sequence.
-_SEQUENCES: Final[dict[str, Parameters]] = {
-    "range": {"start": 0.0, "end": 10.0, "step": 1.0},
-    "linspace": {"start": 0.0, "end": 1.0, "count": 10},
-    "repeat": {"value": None, "count": 1},
 }
 _AGGREGATES: Final = {
     "sum": "sum(value)",
@@ -187,12 +182,6 @@ def _steps(operation: Settings) -> list[Parameters]:
     raise no_equivalent(f"the operation {kind!r}")
 
 
-def _sequence(settings: Settings) -> Parameters:
-    kind = settings.get("type", str, "range")
-    defaults = choose("sequence", kind, _SEQUENCES)
-    return {"kind": kind} | {name: settings.get(name, default=value) for name, value in defaults.items()}
-
-
 def _rules(settings: Settings) -> Parameters:
     rules: Rules = settings.get("rules propertyRules", Rules, Rules())
     return {
@@ -234,7 +223,7 @@ TRANSLATIONS: Final = {
     "http_listen": _http_listen,
     "convert": _convert,
     "query_items": _query_items,
-    "sequence": _sequence,
+    "sequence": sequence,
     "rules": _rules,
     "pace": _pace,
     "round": _round,

@@ -5,17 +5,17 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
-from meshfold.core.actors.design.member import DEAD_LETTERS
-from meshfold.core.actors.policy import DeadLetter, Skip
+from meshfold.core.actors.policy import Skip
 from meshfold.core.actors.ports import ByKey
 from meshfold.core.actors.report import NetworkEvent, Reports
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
 from meshfold.core.actors.runtime.stream_step import StreamStep
+from meshfold.core.actors.runtime.template_supervisor import TemplateSupervisor
 from meshfold.core.actors.runtime.worker import Worker
 from meshfold.core.actors.state import Memory
 from meshfold.core.concurrency.closing import Closing
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
     from meshfold.core.actors.runtime.stream_ports import StreamPorts
     from meshfold.core.kernel.kernel import Kernel
-    from meshfold.core.model.event import Event
 
 __all__ = ("Host", "InstalledActor", "Saved")
 
@@ -73,12 +72,24 @@ class InstalledActor(Closing):
     :raises WiringError: if it would close a cycle, or cannot take the events that wait; nothing was installed
     """
 
-    __slots__ = ("_began", "_form", "_host", "member", "name", "number", "step", "wiring", "worker")
+    __slots__ = (
+        "_began",
+        "_form",
+        "_host",
+        "_supervisor",
+        "member",
+        "name",
+        "number",
+        "step",
+        "wiring",
+        "worker",
+    )
 
     def __init__(self, host: Host, name: str, member: Member, wiring: Wiring, saved: Saved | None) -> None:
         self._host, self.name, self.member, self.wiring = host, name, member, wiring
         self.step: LocalStep | None = None
         self.worker: Worker | None = None
+        self._supervisor: TemplateSupervisor | None = None
         #: the state that it began with, and the one that this was made from
         self._began = (
             (member.memory,) * 2 if saved is None else (member.memory.taking(saved.memory), saved.memory)
@@ -87,7 +98,9 @@ class InstalledActor(Closing):
         if isinstance(member.actor, NativeActor):
             native = member.actor.native()
             self._form = " ".join([member.spec.use, *(stage.kind for stage in native.stages)])
-            native = self._with_dead_letters(native)
+            if native.stages[-1].kind == "template":
+                self._supervisor = TemplateSupervisor(host.graph, name, member.policies, host.reports)
+                native = self._supervisor.supervised(native)
         elif (function := self._plain_function(saved)) is not None:
             stage = Stage("foreign", {"way": "map"}, function=function)
             native, self._form = Native([stage], *member.ports), "function"
@@ -100,25 +113,6 @@ class InstalledActor(Closing):
         except WiringError:
             self.remove()
             raise
-
-    def _with_dead_letters(self, native: Native) -> Native:
-        """Let a template keep the ticks that fail, as its policy says, and announce them."""
-        policy, last = self.member.policies[0], native.stages[-1]
-        if last.kind != "template":
-            return native
-        most = policy.capacity if isinstance(policy, DeadLetter) else 0
-        keeping = replace(last, config={**last.config, "dead_max": most}) if most else last
-        # The stages are the same with every policy, so that an actor with another one can load the state.
-        announce = Stage("foreign", {"way": "spread"}, function=self._dead_letter)
-        return Native([*native.stages[:-1], keeping, announce], native.source, DEAD_LETTERS if most else None)
-
-    def _dead_letter(self, why: str, *events: Event[Any]) -> NetworkEvent:
-        inputs, last = tuple(event.id for event in events), max(events, key=lambda event: event.ingest_time)
-        letter = NetworkEvent(
-            kind="dead_letter", actor=self.name, tick=last.id, attempt=1, error=why, inputs=inputs
-        )
-        self._host.reports.add(letter)
-        return letter
 
     def _plain_function(self, saved: Saved | None) -> Callable[..., Any] | None:
         """Return the function of an actor that needs no ticks, because it only maps one value to a scalar."""
@@ -184,6 +178,8 @@ class InstalledActor(Closing):
         )
         if self.step is not None:
             self.step.number = number
+        if self._supervisor is not None:
+            self._supervisor.number = number
         return number
 
     def _load(self, saved: Saved) -> None:
@@ -236,6 +232,14 @@ class InstalledActor(Closing):
             self.worker.open()
         elif isinstance(self.member.actor, NativeActor):
             run_timers(self._host.graph, self.number, True)
+            self.resume()
+
+    def resume(self) -> None:
+        """Continue with the tick that has stopped the actor."""
+        if self.step is not None:
+            self.step.control("resume")
+        elif self._supervisor is not None:
+            self._supervisor.resume()
 
     def rest(self) -> None:
         """Let the actor work off its events, but emit nothing more by itself."""
@@ -253,6 +257,8 @@ class InstalledActor(Closing):
     @property
     def stopped(self) -> bool:
         """Whether a failure has stopped the actor."""
+        if self._supervisor is not None:
+            return self._supervisor.stopped
         return self.step is not None and self.worker is not None and bool(self.step.gauges().get("stopped"))
 
     def remove(self) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from meshfold._native import between_turns, in_turn, now_ns
 from meshfold.core.actors.design.member import DEAD_LETTERS
-from meshfold.core.actors.policy import DeadLetter, Policy, Restart, Retry, Skip, Stop
+from meshfold.core.actors.policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.actors.report import REPORT, NetworkEvent
 from msgspec.structs import replace
 
@@ -25,9 +24,7 @@ class Supervisor:
     """
 
     def __init__(self, step: LocalStep, policies: list[Policy]) -> None:
-        self._step, self._policies = step, policies
-        #: the times of the latest restarts in ns, by the position of their policy
-        self._restarts: dict[int, deque[int]] = defaultdict(deque)
+        self._step, self._escalation = step, Escalation(policies)
 
     def settle(self, tick: Tick[Any], ending: Ending | None) -> bool:
         """Commit a tick, or handle its failure. Return whether the actor has to restart."""
@@ -49,7 +46,8 @@ class Supervisor:
         """
         step = self._step
         failure = step.report_failure(tick, reason)
-        policy, pause = (Stop(), 0.0) if fatal else self._choose(tick.attempt)
+        dead, now = step.gauges().get("dead", 0), now_ns(step.graph)
+        policy, pause = (Stop(), 0.0) if fatal else self._escalation.choose(tick.attempt, dead, now)
         match policy:
             case Skip():
                 step.reject(tick, "skip")
@@ -60,47 +58,27 @@ class Supervisor:
                 step.reject(tick, "retry", round(pause * 1e9))
             case DeadLetter():
                 letter = replace(failure, kind="dead_letter")
-                self._put_aside(tick, letter, (step.output(DEAD_LETTERS), REPORT.encode(letter), None))
+                result = (step.output(DEAD_LETTERS), REPORT.encode(letter), None)
+                self._put_aside(tick, "dead" if policy.capacity else "skip", letter, result)
             case Stop():
-                self._put_aside(tick, replace(failure, kind="stopped"), None)
+                self._put_aside(tick, "stop", replace(failure, kind="stopped"), None)
         step.changed()
         return isinstance(policy, Restart)
 
     def _put_aside(
-        self, tick: Tick[Any], report: NetworkEvent, letter: tuple[int, bytes, None] | None
+        self,
+        tick: Tick[Any],
+        verdict: Literal["dead", "skip", "stop"],
+        report: NetworkEvent,
+        letter: tuple[int, bytes, None] | None,
     ) -> None:
         """Settle and report in one step: a reader of the report may redrive at once, and a drain must not miss it."""
 
         def both() -> None:
-            self._step.reject(tick, "stop" if letter is None else "dead", letter=letter)
+            self._step.reject(tick, verdict, letter=letter)
             self._step.reports.add(report)
 
         if in_turn(self._step.graph):
             both()
         else:
             between_turns(self._step.graph, both)
-
-    def _choose(self, attempt: int) -> tuple[Policy, float]:
-        """Return the first policy that is not used up, and the seconds until the next attempt."""
-        for position, policy in enumerate(self._policies):
-            match policy:
-                case Retry() if attempt <= policy.times:
-                    return policy, policy.pause(attempt)
-                case Restart() if attempt <= policy.times and self._may_restart(position, policy):
-                    return policy, 0.0
-                case Retry() | Restart():
-                    attempt = max(attempt - policy.times, 1)
-                case DeadLetter() if self._step.gauges().get("dead", 0) >= policy.capacity:
-                    break
-                case _:
-                    return policy, 0.0
-        return Stop(), 0.0
-
-    def _may_restart(self, position: int, policy: Restart) -> bool:
-        now, times = now_ns(self._step.graph), self._restarts[position]
-        while times and now - times[0] >= policy.within * 1e9:
-            times.popleft()
-        if len(times) >= policy.times:
-            return False
-        times.append(now)
-        return True

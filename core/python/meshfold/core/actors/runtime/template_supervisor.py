@@ -1,0 +1,81 @@
+"""Supervision of native templates. The engine announces each tick that fails, and keeps it until the policy has decided."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold._native import now_ns, settle_template, waiting_in
+from meshfold.core.actors.actor import Native
+from meshfold.core.actors.design.member import DEAD_LETTERS
+from meshfold.core.actors.policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
+from meshfold.core.actors.ports import CAPACITY_EVENTS
+from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.operators.stage import Stage
+from msgspec.structs import replace
+
+if TYPE_CHECKING:
+    from meshfold.core.kernel.kernel import Kernel
+    from meshfold.core.model.event import Event
+
+__all__ = ("TemplateSupervisor",)
+
+#: The verdict for the engine, and the kind of the report. A template has nothing to start again, so a restart only repeats.
+_ACTIONS: Final = {
+    Skip: ("skip", None),
+    Retry: ("retry", "retried"),
+    Restart: ("retry", "restarted"),
+    DeadLetter: ("dead", "dead_letter"),
+    Stop: ("stop", "stopped"),
+}
+
+
+class TemplateSupervisor:
+    """Applies the policy of one native template."""
+
+    __slots__ = ("_escalation", "_graph", "_name", "_reports", "number", "stopped")
+
+    def __init__(self, graph: Kernel, name: str, policies: list[Policy], reports: Reports) -> None:
+        self._graph, self._name, self._reports, self._escalation = graph, name, reports, Escalation(policies)
+        #: the number of the operator, once it is installed
+        self.number = 0
+        #: whether a failure has stopped the template
+        self.stopped = False
+
+    def supervised(self, native: Native) -> Native:
+        """Return the stages to install. They are the same with every policy, so that each can load the state of another."""
+        stages, policies = [*native.stages], self._escalation.policies
+        if policies != [Skip()]:
+            more = {
+                "tick": {"queued": True},
+                "template": {"queue": CAPACITY_EVENTS, "latest": stages[0].config.get("wait") == "latest"},
+            }
+            stages = [dataclasses.replace(one, config={**one.config, **more[one.kind]}) for one in stages]
+        stages.append(Stage("foreign", {"way": "spread"}, function=self._failed))
+        stages.append(Stage("foreign", {"way": "filter"}, function=bool))
+        return Native(stages, native.source, DEAD_LETTERS if isinstance(policies[-1], DeadLetter) else None)
+
+    def resume(self) -> None:
+        """Repeat the tick that has stopped the template, or that it has taken over, and run those behind it."""
+        self.stopped = False
+        if waiting_in(self._graph, self.number):
+            settle_template(self._graph, self.number, "resume")
+
+    def _failed(
+        self, why: str, attempt: int, dead: int, last: int, *events: Event[Any]
+    ) -> NetworkEvent | None:
+        """Settle and report a tick. Return its dead letter, if it has one."""
+        policy, pause = self._escalation.choose(attempt, dead, now_ns(self._graph))
+        verdict, kind = _ACTIONS[type(policy)]
+        self.stopped = verdict == "stop"
+        settle_template(
+            self._graph, self.number, "skip" if policy == DeadLetter(0) else verdict, round(pause * 1e9), why
+        )
+        inputs = tuple(event.id for event in events)
+        report = NetworkEvent(
+            kind="failed", actor=self._name, tick=inputs[last], attempt=attempt, error=why, inputs=inputs
+        )
+        self._reports.add(report)
+        if kind is not None:
+            self._reports.add(report := replace(report, kind=kind))
+        return report if verdict == "dead" else None
