@@ -457,7 +457,14 @@ class Opener(Guarded):
         key_of: Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]],
     ) -> bytes:
         key, kc = key_of(key_class, address, unpack_vector(header.key_epochs))
-        slot = key_class, kc, sender.node_pub, header.incarnation, header.generation, header.suite
+        slot = (
+            key_class,
+            kc + address.digest,
+            sender.node_pub,
+            header.incarnation,
+            header.generation,
+            header.suite,
+        )
         cipher = self._ciphers.get(slot)
         if cipher is None:
             if len(self._ciphers) >= SUBKEYS_MAX:

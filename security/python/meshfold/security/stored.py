@@ -20,7 +20,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold.security.codec import Reader
 from meshfold.security.keys import NodeKeys, verify
 
-__all__ = ("DIGESTS_MAX", "StoreCheckpoint", "stored_address")
+__all__ = ("DIGESTS_MAX", "StoreCheckpoint", "chunk_address", "stored_address")
 
 DOMAIN: Final = b"MF1 stored"
 #: Entries in one checkpoint.
@@ -35,13 +35,24 @@ class _StoredAddress(Address):
         return hashlib.sha256(DOMAIN + b"\0" + self.text.encode()).digest()
 
 
-@lru_cache(ADDRESSES_CACHED)
+class _ChunkAddress(Address):
+    @cached_property
+    def digest(self) -> bytes:
+        return hashlib.sha256(DOMAIN + b" chunk\0" + self.text.encode()).digest()
+
+
+def chunk_address(address: Address) -> Address:
+    """As `stored_address`, for the chunks of lazy payloads. So a chunk is never accepted as events."""
+    return _ChunkAddress(*address.tokens)
+
+
+@lru_cache(ADDRESSES_CACHED, typed=True)
 def stored_address(address: Address) -> Address:
     """Return the address to seal stored frames for. It has the same keys and grants as the route, and another digest.
 
     Subkeys, counters and signatures depend on the digest. So a stored frame is never accepted as a live one, or the reverse.
     """
-    return _StoredAddress(*address.tokens)
+    return address if isinstance(address, _ChunkAddress) else _StoredAddress(*address.tokens)
 
 
 @dataclass(frozen=True, slots=True)
