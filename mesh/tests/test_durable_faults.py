@@ -523,3 +523,21 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
                 counted = (await hub.query("durable_state", node="hub", route=BLOBS.address))["events"]
         assert not counted
         await stream_shrinks(hub, "messages", 0)
+
+
+async def test_a_share_closes_although_its_first_cancellation_is_lost(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def declare(*args: object) -> None:
+        asking.set()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    asking = asyncio.Event()
+    monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.05)
+    async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
+        monkeypatch.setattr(edge.session.durable.log, "declare", declare)
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await asking.wait()
+        await shared.close()

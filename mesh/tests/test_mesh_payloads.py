@@ -16,6 +16,7 @@ from meshfold.core.errors import (
     GrantDenied,
     NoQuorum,
     PayloadDamaged,
+    PayloadGone,
     TooLarge,
     TransportTimeout,
     WiringError,
@@ -26,7 +27,9 @@ from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold.core.payloads.sources import chunk_of
 from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
+from meshfold.mesh.durable.messages import chunk_id
 from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.payloads.messages import ChunkQuery
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
 from waiting import WAIT_S, until
 
@@ -210,3 +213,68 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
         monkeypatch.setattr(edge.session.policy_sync, "may_send", ten_minutes_without_voters)
         with pytest.raises(NoQuorum, match="grace period"):
             await ask(owner, "payload", query, WAIT_S)
+
+
+async def from_store(node: Node, r: Route[bytes] = SCANS) -> Event[bytes]:
+    """Return the first stored event of a route."""
+    with node.graph.stream(r) as events:
+        node.read(r, since="first")
+        return await asyncio.wait_for(anext(events), WAIT_S)
+
+
+async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
+    mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.payloads.client.ASK_S", 0.2)
+    monkeypatch.setattr("meshfold.mesh.voter.store.keeper.SETTLE_S", WAIT_S)
+    async with mesh.node("hub"):
+        async with mesh.node("edge") as edge:
+            shared = edge.share(SCANS, contract="at_least_once")
+            event = edge.graph.payloads.publish_file(SCANS, file)
+            await shared.reached("durable", WAIT_S)
+            last = chunk_id(event.producer, ChunkQuery(SCANS.address, event.payload_reference or "", 2, 0))
+            await edge.transport.publish(edge.session.runtime.subjects.chunk(last, SCANS.addr), b"foreign")
+            await edge.store_payload(event, WAIT_S)
+        stored = b"".join(one.read_bytes() for one in mesh.state_dir.rglob("*.blk"))
+        assert len(stored) > len(DATA) and DATA[:64] not in stored
+        assert mesh.server is not None
+        meter = Meter(mesh.server.port)
+        async with await asyncio.start_server(meter.serve, "127.0.0.1", 0) as proxy:
+            mesh.announce(f"nats://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+            async with mesh.node("reader") as reader:
+                event = await from_store(reader)
+                assert await asyncio.to_thread(read, reader, event, len(DATA) - 9, 9) == DATA[-9:]
+                assert meter.moved < CHUNK_BYTES and reader.session.runtime.refusals.rejected["short"]
+                assert (await reader.graph.payloads.aopen(event)).value == DATA
+            await until(lambda: not meter.open)
+
+
+@pytest.mark.slow
+async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
+    mesh: LocalMesh, file: Path
+) -> None:
+    r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        small = edge.graph.payloads.publish_file(SCANS, file)
+        with pytest.raises(WiringError, match="does not store"):
+            await edge.store_payload(small)
+        edge.share(SCANS, contract="at_least_once", keep_bytes=1 << 20)
+        with pytest.raises(TooLarge, match="keep_bytes"):
+            await edge.store_payload(small)
+        with pytest.raises(WiringError, match="not a file"):
+            await edge.store_payload(edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA)))
+        edge.share(r, contract="at_least_once")
+        event = edge.graph.payloads.publish_file(r, file)
+        await edge.store_payload(event, WAIT_S)
+        edge.graph.payloads.evict(event)
+        assert await asyncio.to_thread(read, hub, await from_store(hub, r), 0, 9) == DATA[:9]
+        assert (await hub.query("durable_state", node="hub", route=r.address))["size_bytes"] > len(DATA)
+        query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
+        async with mesh.node("outsider") as outsider:
+            with pytest.raises(GrantDenied):
+                await outsider.session.durable.payloads.fetch(event, query, WAIT_S)
+        await operator.query("key_shred", node="hub", route=r.address, epoch=1, timeout=WAIT_S)
+        with pytest.raises(PayloadGone, match="shredded"):
+            await hub.session.durable.payloads.fetch(event, query, WAIT_S)
+        await operator.query("durable_purge", node="hub", route=r.address, timeout=WAIT_S)
+        assert (await hub.query("durable_store", node="hub"))["size_bytes"] < CHUNK_BYTES

@@ -8,7 +8,7 @@
 | `s` | stored entries of a route | `sc` | their checkpoints |
 | `w` | write requests for a route | `p` | policy |
 | `r` | Raft messages of the voters | `e` | join requests |
-| `v` | the voter list | | |
+| `v` | the voter list | `sp` | stored chunks of lazy payloads |
 
 Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard. Received subjects are parsed strictly, and
 refused as `route` if they are invalid.
@@ -60,6 +60,10 @@ class Subjects:
     def checkpoints(self, writer: bytes, address: Address) -> str:
         """The checkpoints of the entries that one node has stored of a route."""
         return f"{self.root}.sc.{writer.hex()}.{address.text}"
+
+    def chunk(self, name: bytes, address: Address) -> str:
+        """A stored chunk of a lazy payload."""
+        return f"{self.root}.sp.{name.hex()}.{address.text}"
 
     def pattern(self, frame_class: str, pattern: str, *, own_site: bool) -> str:
         """The subjects of a grant pattern (an exact address or a prefix ending in `>`)."""

@@ -1,10 +1,16 @@
 """The time of a takeover: from the end of a frozen node's leases until a reader has outputs of all its tasks again.
 
-The nodes are threads of this process, with a real server. The state is a window for each of 1,000 keys.
+The nodes are threads of this process, with a real server. The state is a window for each of 1,000 keys. On a cluster, the server that leads
+the stream is killed as well, and the time counts from the first write that the stream accepts again.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import json
+import os
+import signal
 import tempfile
 import threading
 import time
@@ -15,15 +21,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from meshfold.core import Action, Graph, Schema, mean, route
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.bench.cluster import clustered
 from meshfold.mesh.bench.reference import Figure
+from meshfold.mesh.broker.server import EmbeddedServer
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.reply import Reply
 from meshfold.security import Capability
 
 if TYPE_CHECKING:
     from meshfold.mesh.work.work import Work
 
-__all__ = ("TAKEOVER_FIGURES",)
+__all__ = ("TAKEOVER_FIGURES", "takeover")
 
 READINGS: Final = route("hub", "bench", "readings", schema=Schema.float())
 MEANS: Final = route("line", "bench", "means", schema=Schema.float())
@@ -53,9 +63,37 @@ def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
     return time.monotonic() + max(term.lease.remaining_s for term in map(work.term, work.running) if term)
 
 
-def takeover(partitions: int, quick: bool) -> float:
+async def _leader(hub: Node) -> str:
+    stream = (await hub.query("durable_store", node=hub.name))["stream"]
+    info = await hub.transport.request(f"$JS.API.STREAM.INFO.{stream}", b"", timeout_s=WAIT_S)
+    return str(json.loads(info.data)["cluster"]["leader"])
+
+
+async def _first_write(hub: Node) -> float:
+    """Try a write every 20 ms, and return when the first one was accepted. The voter removes it again."""
+    subject, accepted = hub.session.runtime.subjects.route("s", READINGS.addr), list[float]()
+
+    async def write() -> None:
+        with contextlib.suppress(MeshfoldError):
+            await hub.session.durable.log.jetstream.request(subject, b"probe", 1.0)
+            accepted.append(time.monotonic())
+
+    async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as writes:
+        while not accepted:
+            writes.create_task(write())
+            await asyncio.sleep(0.02)
+    return accepted[0]
+
+
+def _kill(server: EmbeddedServer) -> None:
+    os.killpg(server.pid, signal.SIGKILL)
+    server.stop()
+
+
+def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
     """Return the milliseconds of one takeover: of a singleton, or of one of two nodes with so many partitions."""
     with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh, ExitStack() as stack:
+        servers = stack.enter_context(clustered(mesh)) if cluster else {}
         hub = stack.enter_context(mesh.node("hub"))
         hub.share(READINGS, contract="at_least_once")
         hub.read(MEANS, since="first")
@@ -76,12 +114,16 @@ def takeover(partitions: int, quick: bool) -> float:
             time.sleep(0.05)
         _round(hub, 1.0, 1.0)
         victim = max(works, key=lambda node: len(works[node].running))
-        lease_end = _freeze(victim, works[victim], stack)
+        lease_end, writable = _freeze(victim, works[victim], stack), None
+        if cluster:
+            _kill(servers[Reply(_leader(hub), hub.session.loop).result()])
+            writable = Reply(_first_write(hub), hub.session.loop)
         _round(hub, 3.0, 2.0)
-        return (time.monotonic() - lease_end) * 1000
+        return (time.monotonic() - max(lease_end, writable.result() if writable else 0.0)) * 1000
 
 
 TAKEOVER_FIGURES: Final = (
     Figure("takeover of a singleton", "ms", 1000, partial(takeover, 0)),
     Figure("takeover, 16 partitions", "ms", 1000, partial(takeover, 16)),
+    Figure("takeover, stream leader killed", "ms", 1000, partial(takeover, 0, cluster=True)),
 )

@@ -102,11 +102,14 @@ class EmbeddedServer:
         self.url = url
 
     @classmethod
-    def start(cls, folder: Path, accounts: BrokerAccounts, *, port: int | None = None) -> EmbeddedServer:
+    def start(
+        cls, folder: Path, accounts: BrokerAccounts, *, port: int | None = None, extra: str = ""
+    ) -> EmbeddedServer:
         """Start a server with its state in `folder`. It accepts connections on return.
 
         :param accounts: the operator and account whose logins it accepts
         :param port: None lets the system pick one
+        :param extra: further lines of its configuration
         :raises ConfigError: if nats-server is not installed, the port is in use, or the server does not start
         """
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -116,7 +119,7 @@ class EmbeddedServer:
         config = folder / "server.conf"
         config.touch(mode=0o600)
         config.chmod(0o600)
-        config.write_text(_config(folder, accounts, -1 if port is None else port))
+        config.write_text(extra + _config(folder, accounts, -1 if port is None else port))
         process = subprocess.Popen(
             guarded(find_server(), "-c", str(config)),
             stdin=subprocess.DEVNULL,

@@ -128,13 +128,14 @@ class EntryReader:
         problems, subject = self._runtime.problems, f"consumer {id(self)}"
         pause_s = RETRY_S
         while self._consumer is None:
+            next_at = self._runtime.loop.time() + pause_s
             try:
                 await self._open()
             except MeshfoldError as error:
                 if not error.retryable:
                     raise
                 problems.report(subject, f"a reader of the store waits: {error}")
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(next_at - self._runtime.loop.time())
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
             finally:
                 problems.clear(subject)

@@ -26,7 +26,7 @@ from meshfold.security.chunks import Chunk, Reassembly
 from meshfold.security.epochs import unpack_vector
 from meshfold.security.frame import Flags
 
-__all__ = ("Follower", "StoredBatch")
+__all__ = ("KEY_POLL_S", "Follower", "StoredBatch", "key_is_gone")
 
 #: Seconds between two attempts to open a frame whose key is missing.
 KEY_POLL_S: Final = 0.1
@@ -103,6 +103,30 @@ class StoredBatch:
                 return None
 
         return None if self.payload is None else rewrite_payloads(self.payload, upcast)
+
+
+def key_is_gone(runtime: Runtime, route: Route[Any], header: Header, attempts: int) -> bool:
+    """Whether the epoch of a frame was shredded, or never existed.
+
+    :raises GrantDenied: if it has ended, and this node was not given its key
+    """
+    vector, tokens = unpack_vector(header.key_epochs), route.addr.tokens
+    epochs, name = runtime.keyring.epochs, runtime.identity.name
+    if any(one.shredded and (one.path, one.vector) == (tokens, vector) for one in epochs.raises):
+        return True
+    current = epochs.vector(tokens, runtime.clock.now_ms())
+    if vector < current and attempts >= PAST_KEY_ATTEMPTS:
+        raise GrantDenied(
+            f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
+            " under a key that was replaced",
+            fix=f"to allow it, run: meshfold grant issue {name} {route.text} --action REPLAY_READ"
+            f" --caveat epochs=0..{runtime.policy_epoch}",
+            principal=name,
+            action="REPLAY_READ",
+            route=route.text,
+            because="no grant includes that key",
+        )
+    return vector > current and attempts >= NEXT_KEY_ATTEMPTS
 
 
 class Follower:
@@ -236,7 +260,7 @@ class Follower:
                 return None
             if self._had_later_frame(route, header):
                 return None
-            if self._key_is_gone(route, header, attempts):
+            if key_is_gone(runtime, route, header, attempts):
                 if has_events:
                     self.position.touch(source).add(*numbers)
                     self.unreadable += header.n_events
@@ -247,29 +271,6 @@ class Follower:
     def _had_later_frame(self, route: Route[Any], header: Header) -> bool:
         """Whether this is an output of work that was stored again. Its origin is sealed, so its time has to tell."""
         return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
-
-    def _key_is_gone(self, route: Route[Any], header: Header, attempts: int) -> bool:
-        """Whether the epoch of a frame was shredded, or never existed.
-
-        :raises GrantDenied: if it has ended, and this node was not given its key
-        """
-        runtime, vector, tokens = self._runtime, unpack_vector(header.key_epochs), route.addr.tokens
-        epochs, name = runtime.keyring.epochs, runtime.identity.name
-        if any(one.shredded and (one.path, one.vector) == (tokens, vector) for one in epochs.raises):
-            return True
-        current = epochs.vector(tokens, runtime.clock.now_ms())
-        if vector < current and attempts >= PAST_KEY_ATTEMPTS:
-            raise GrantDenied(
-                f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
-                " under a key that was replaced",
-                fix=f"to allow it, run: meshfold grant issue {name} {route.text} --action REPLAY_READ"
-                f" --caveat epochs=0..{runtime.policy_epoch}",
-                principal=name,
-                action="REPLAY_READ",
-                route=route.text,
-                because="no grant includes that key",
-            )
-        return vector > current and attempts >= NEXT_KEY_ATTEMPTS
 
     def _reassemble(self, route: Route[Any], opened: Opened) -> Opened | None:
         header, self._entries_since_chunk = opened.header, 0

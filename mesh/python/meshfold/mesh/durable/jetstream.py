@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import itertools
 import os
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -20,11 +20,12 @@ from meshfold.mesh.durable.entry import LABEL_HEADER, Label
 from meshfold.mesh.durable.messages import Declared
 from meshfold.mesh.runtime.runtime import Runtime
 
-__all__ = ("FULL", "JetStream", "not_enabled")
+__all__ = ("FULL", "NO_MESSAGE", "JetStream", "not_enabled")
 
 #: Error codes of the server.
 NOT_ENABLED: Final = (10039, 10076)
 NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
+NO_MESSAGE: Final = (10037, 10043, 10057)
 OTHER_STREAM: Final = 10060
 FULL: Final = "the broker's store is full"
 
@@ -98,15 +99,25 @@ class JetStream:
         :raises StoreDamaged: if the stream is not the expected one
         :raises ConfigError: if JetStream is not enabled
         """
+        publish = self._runtime.transport.publish
+        return await self.receive(
+            lambda reply: publish(subject, data, reply=reply, headers=headers), subject, timeout_s
+        )
+
+    async def receive(
+        self, send: Callable[[str], Awaitable[object]], subject: str, timeout_s: float
+    ) -> dict[str, Any]:
+        """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`."""
         transport, loop, message = self._runtime.transport, self._runtime.loop, None
         # Without a connection the client would keep the message, and send it to a server that may have lost earlier ones.
         if transport.connected:
-            await self._subscribe()
+            if not self._subscribed:
+                await self._subscribe()
             reply = f"{self._inbox}.{os.urandom(8).hex()}"
             answer = self._waiting[reply] = loop.create_future()
             timer = loop.call_later(timeout_s, self._answer, reply, None)
             try:
-                await transport.publish(subject, data, reply=reply, headers=headers)
+                await send(reply)
                 message = await answer
             finally:
                 timer.cancel()

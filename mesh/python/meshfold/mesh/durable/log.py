@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal
 
 from meshfold.consensus import Token
-from meshfold.core import Route
+from meshfold.core import Address, Route
 from meshfold.core.errors import MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.durable.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
@@ -137,10 +137,17 @@ class DurableLog:
         return stamp
 
     def seal(
-        self, route: Route[Any], batch: Batch, stamp: int, envelope: Envelope, schema_id: bytes | None = None
+        self,
+        route: Route[Any],
+        batch: Batch,
+        stamp: int,
+        envelope: Envelope,
+        schema_id: bytes | None = None,
+        address: Address | None = None,
     ) -> list[bytes]:
         """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
 
+        :param address: what the frames are bound to, if they hold no events
         :raises TooLarge: if it has more than 64 MiB
         """
         fields: dict[str, Any] = {
@@ -153,7 +160,7 @@ class DurableLog:
             "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
             "secrecy": "none" if route.secrecy == "none" else "sealed",
         }
-        sealer, address, payload = self._runtime.sealer, stored_address(route.addr), batch.payload
+        sealer, address, payload = self._runtime.sealer, stored_address(address or route.addr), batch.payload
         if len(fields["meta"]) + len(payload) <= INLINE_BYTES_MAX:
             return [sealer.events(address, payload=payload, **fields).whole()]
         frames = sealer.chunks(address, payload=payload, **fields)
@@ -162,7 +169,7 @@ class DurableLog:
         return [frame.whole() for frame in frames]
 
     async def store(
-        self, route: Route[Any], frames: Sequence[bytes], declared: Declared
+        self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
     ) -> tuple[int, bytes]:
         """Try once to store frames as one entry. Return its number and digest.
 
@@ -172,7 +179,7 @@ class DurableLog:
         runtime, data = self._runtime, pack(frames)
         runtime.require(Action.OWN, route)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
-        subject, began = runtime.subjects.route("s", route.addr), runtime.loop.time()
+        subject, began = subject or runtime.subjects.route("s", route.addr), runtime.loop.time()
         try:
             stored = await self.jetstream.store(subject, data, events_in(frames), declared, timeout_s)
         except TransportTimeout:
@@ -182,6 +189,18 @@ class DurableLog:
         if runtime.loop.time() - began < ACK_S / 2:
             self._timeouts = max(0, self._timeouts - 1)
         return stored
+
+    async def store_patiently(
+        self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
+    ) -> int:
+        """As `store`, but try until the broker takes the entry or refuses it. Return its number."""
+        while True:
+            try:
+                return (await self.store(route, frames, declared, subject))[0]
+            except MeshfoldError as error:
+                if not error.retryable or error.fields.get("because") in ("full", "closed"):
+                    raise
+                await asyncio.sleep(RETRY_S)
 
     async def append(
         self, route: Route[Any], batch: Batch, *, origin: Origin | None = None, token: int = 0
@@ -202,21 +221,13 @@ class DurableLog:
         if not batch.payload:
             raise WiringError("a stored batch needs a payload section", item=route.text)
         stamp = await self.wait_for_stamp(route)
-        entries, numbers = (
-            list(fill_entries(self.seal(route, batch, stamp, Envelope(token, origin)))),
-            list[int](),
-        )
-        while len(numbers) < len(entries):
-            try:
-                numbers.append((await self.store(route, entries[len(numbers)], declared))[0])
-            except StoreDamaged:
-                with contextlib.suppress(MeshfoldError):
-                    await self._declare(query)
-                raise
-            except MeshfoldError as error:
-                if not error.retryable or error.fields.get("because") in ("full", "closed"):
-                    raise
-                await asyncio.sleep(RETRY_S)
+        entries = fill_entries(self.seal(route, batch, stamp, Envelope(token, origin)))
+        try:
+            numbers = [await self.store_patiently(route, frames, declared) for frames in entries]
+        except StoreDamaged:
+            with contextlib.suppress(MeshfoldError):
+                await self._declare(query)
+            raise
         return numbers[0]
 
     def entries(self, routes: Sequence[Route[Any]], position: Position | None = None) -> EntryReader:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 from meshfold.core.errors import FrameRejected
+from meshfold.mesh.payloads.messages import ChunkQuery
 
 __all__ = (
     "SIZE_BYTES",
@@ -14,6 +16,7 @@ __all__ = (
     "Anchor",
     "Declare",
     "Declared",
+    "FetchChunk",
     "Follow",
     "Following",
     "Proof",
@@ -22,6 +25,7 @@ __all__ = (
     "RouteState",
     "Trim",
     "Writer",
+    "chunk_id",
     "from_document",
     "to_document",
 )
@@ -157,6 +161,23 @@ class Acknowledge(msgspec.Struct, frozen=True):
     incarnation: _Tag
     seq: _Number
     level: Literal["stored", "replicated"]
+
+
+class FetchChunk(msgspec.Struct, frozen=True):
+    """The query `durable_chunk`: let the broker send the first message with a chunk, after a number, to the sender's inbox."""
+
+    chunk: ChunkQuery
+    producer: _Tag
+    after: _Number
+    #: the last two tokens of the subject
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\.[0-9a-f]{16}\Z")]
+
+
+def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:
+    """Return the name of a chunk among the stored ones of its route."""
+    return hashlib.sha256(producer + f"{chunk.reference} {chunk.number} {chunk.offset}".encode()).digest()[
+        :16
+    ]
 
 
 def to_document(message: msgspec.Struct) -> dict[str, Any]:

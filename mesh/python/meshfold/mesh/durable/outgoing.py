@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from meshfold.core import EdgeCounters, Route
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, MeshfoldError, QueueFull, TooLarge, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.bridge.base import Bridge, Level
@@ -98,10 +99,15 @@ class DurableShare(Bridge):
                 self._runtime, self._log, self.route, self.outbox, self._envelope, self.writer.add
             )
             work.append(self._compact(snapshots))
-        async with asyncio.TaskGroup() as jobs:
-            for one in work:
-                jobs.create_task(one)
-            await self.outbox.until(lambda: self._sender.started or self.writer.refusal)
+        self._start(self._show_first_state)
+        # Not a TaskGroup: it cancels its tasks only once, and waits for ever if that is lost.
+        await first_of(*work)
+
+    async def _show_first_state(self) -> None:
+        await self.outbox.until(
+            lambda: self._sender.started or self.writer.refusal or self._state == "closed"
+        )
+        if self._state != "closed":
             self._show_state()
 
     def _show_state(self) -> None:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from meshfold.core import Address, Route
+from meshfold.core import Address, Event, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
@@ -22,6 +22,7 @@ from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.messages import Acknowledge, from_document
 from meshfold.mesh.durable.options import ReadOptions, ShareOptions
 from meshfold.mesh.durable.outgoing import DurableShare
+from meshfold.mesh.durable.payloads import StoredPayloads
 from meshfold.mesh.durable.source import Source
 from meshfold.mesh.durable.writer import RouteWriter
 from meshfold.mesh.rpc.responder import Handlers
@@ -38,10 +39,18 @@ LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
 class DurableRoutes:
     """The durable routes of one node. It is created when the first one is used."""
 
-    def __init__(self, runtime: Runtime, handlers: Handlers, bridges: Bridges, log: DurableLog) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        handlers: Handlers,
+        bridges: Bridges,
+        log: DurableLog,
+        payloads: StoredPayloads,
+    ) -> None:
         self._runtime = runtime
         self._bridges = bridges
         self.log = log
+        self.payloads = payloads
         self.committer = Committer(runtime, LocalStore(runtime.store.restart_state.folder / FILE))
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
@@ -102,6 +111,18 @@ class DurableRoutes:
         )
         bridge.start()
         return bridge
+
+    async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
+        """See `Node.store_payload`."""
+        shared = self._shares.get(event.route.address)
+        if shared is None or shared.state == "closed" or shared.options.contract == "latest":
+            raise WiringError(
+                f"{event.route.text} does not store its events",
+                fix='share it with contract="at_least_once"',
+                item=event.route.text,
+            )
+        await shared.reached("durable", timeout_s)
+        await self.payloads.store(event, shared.options, timeout_s)
 
     def writer(self, route: Route[Any], options: ShareOptions, key: str) -> RouteWriter:
         """Return a writer for batches that do not come from the node's graph.

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged
+from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged, StoreUnavailable
 from meshfold.mesh.durable.entry import fill_entries, unpack
 from meshfold.mesh.durable.entry_reader import RETRY_S
 from meshfold.mesh.durable.local_store import Row
@@ -101,8 +101,10 @@ class Sender:
         try:
             async with asyncio.timeout(None if needs_voters else VERIFY_S):
                 declared = await self._declare()
-        except (TimeoutError, *TRANSIENT):
-            if needs_voters:
+        except (TimeoutError, StoreUnavailable, *TRANSIENT) as error:
+            if needs_voters or (
+                isinstance(error, StoreUnavailable) and error.fields.get("because") == "full"
+            ):
                 raise
             self._verified, self._answered = outages, False
             return
@@ -174,6 +176,13 @@ class Sender:
         if outbox.declared is None or self._must_verify():
             outbox.notify()
             return
+        if not self._answered:
+            # Sending waits for a verification, so find out first whether one is possible again.
+            try:
+                await self._declare()
+            except MeshfoldError as error:
+                if error.retryable:
+                    raise
         if await self._log.generation(self._route) != outbox.declared.generation or not self._answered:
             self.verify_soon()
         while receipts and not self._must_verify():

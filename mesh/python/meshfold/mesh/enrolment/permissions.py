@@ -41,6 +41,8 @@ def permissions(
     }
     capabilities = [capability for grant in grants for capability in grant.capabilities]
     for capability in capabilities:
+        if capability.actions & Action.OWN:
+            publish.add(subjects.pattern("sp", capability.pattern, own_site=False))
         for action, (sends, hears) in _TABLE.items():
             if capability.actions & action:
                 publish |= {

@@ -255,6 +255,22 @@ class Node:
             raise WiringError("at_most_once stores nothing", fix='pass contract="at_least_once"', item=r.text)
         return live(flow)
 
+    def store_payload(self, event: Event[Any], timeout: float = 30.0) -> Reply[None]:
+        """Copy the file of an event to the broker, encrypted, so that readers can open it while this node is offline.
+
+        On return the broker has the event and all chunks. They count towards the route's `keep_bytes`, and expire with its events.
+        They are not in the outbox: if the broker loses them, readers need this node until you call this again.
+
+        :param event: from `graph.payloads.publish_file` or `forward`, on a route that is shared durably, but not as `latest`
+        :param timeout: seconds without progress
+        :raises WiringError: for any other event
+        :raises TooLarge: if the file is larger than half of `keep_bytes`
+        :raises PayloadGone, PayloadDamaged: if the file was removed or changed
+        :raises StoreDamaged: if the broker has lost its stream meanwhile; call this again
+        :raises MeshfoldError: as `Bridge.reached`
+        """
+        return self._reply(self._running().durable.store_payload(event, timeout))
+
     def read(
         self,
         r: Route[Any],

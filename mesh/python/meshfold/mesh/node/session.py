@@ -126,18 +126,25 @@ class Session:
         )
         answer_graph_queries(runtime, responder, self.failover.graph)
         PayloadServer(runtime, responder, policy_sync, bridges.shared, self.bridge_factory.in_grace)
-        self._payloads = PayloadClient(runtime, requester, lambda tag: discovery.find(id=tag.hex()))
+        self._payloads = PayloadClient(
+            runtime,
+            requester,
+            lambda tag: discovery.find(id=tag.hex()),
+            lambda event, query, timeout_s: self.durable.payloads.fetch(event, query, timeout_s),
+        )
 
     @cached_property
     def durable(self) -> DurableRoutes:
         """The durable routes. A node that uses none does not load them."""
         from meshfold.mesh.durable.log import DurableLog
+        from meshfold.mesh.durable.payloads import StoredPayloads
         from meshfold.mesh.durable.routes import DurableRoutes
 
         log = DurableLog(
             self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send
         )
-        return DurableRoutes(self.runtime, self.responder, self.bridges, log)
+        payloads = StoredPayloads(self.runtime, self.voter_client, self.policy_sync, log)
+        return DurableRoutes(self.runtime, self.responder, self.bridges, log, payloads)
 
     def _outboxes(self) -> list[dict[str, Any]]:
         return self.durable.figures() if "durable" in vars(self) else []

@@ -10,9 +10,18 @@ from functools import partial
 from typing import Any, Final
 
 from meshfold.core import Event
-from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout, WiringError
+from meshfold.core.errors import (
+    FrameRejected,
+    MeshfoldError,
+    PayloadGone,
+    TransportClosed,
+    TransportTimeout,
+    WiringError,
+    WouldBlock,
+)
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
+from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
 from meshfold.mesh.records import convert
 from meshfold.mesh.rpc.requester import Requester
@@ -27,19 +36,28 @@ ASK_S: Final = 5.0
 #: Seconds between two attempts.
 PAUSE_S: Final = 0.25
 
+#: Fetches a chunk within a time. Returns None if it does not have it.
+Place = Callable[[Event[Any], ChunkQuery, float], Awaitable[ChunkPart | None]]
+
 
 class PayloadClient:
-    """Asks the producer of an event. Implements `RemotePayloads`. Create it in the node's event loop.
+    """Asks the producer of an event, and the store. Implements `RemotePayloads`. Create it in the node's event loop.
 
     :param find: returns the living member with a tag
+    :param stored: asks the store
     """
 
     def __init__(
-        self, runtime: Runtime, requester: Requester, find: Callable[[bytes], Awaitable[Identity | None]]
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        find: Callable[[bytes], Awaitable[Identity | None]],
+        stored: Place,
     ) -> None:
         self._runtime = runtime
         self._requester = requester
         self._find = find
+        self._stored = stored
         self._loop_thread = threading.get_ident()
         self._lock = threading.Lock()
         self._running: set[concurrent.futures.Future[bytes]] = set()
@@ -60,14 +78,16 @@ class PayloadClient:
 
     def source(self, event: Event[Any], timeout_s: float) -> Fetch:
         """Return a function that waits for a chunk of the event's payload."""
-        return partial(self._wait, event, timeout_s)
+        return partial(self._wait, event, [], timeout_s)
 
-    def _wait(self, event: Event[Any], timeout_s: float, number: int) -> bytes:
+    def _wait(self, event: Event[Any], places: list[Place], timeout_s: float, number: int) -> bytes:
         closed = TransportClosed(f"node {self._runtime.name} was closed", address="", because="closed")
         with self._lock:
             if self._closed:
                 raise closed
-            work = asyncio.run_coroutine_threadsafe(self._fetch(event, number, timeout_s), self._runtime.loop)
+            work = asyncio.run_coroutine_threadsafe(
+                self._fetch(event, places, number, timeout_s), self._runtime.loop
+            )
             self._running.add(work)
         try:
             return work.result()
@@ -78,32 +98,56 @@ class PayloadClient:
             with self._lock:
                 self._running.discard(work)
 
-    async def _fetch(self, event: Event[Any], number: int, timeout_s: float) -> bytes:
+    async def _fetch(self, event: Event[Any], places: list[Place], number: int, timeout_s: float) -> bytes:
         self._runtime.require(Action.PAYLOAD_OPEN, event.route)
+        if not places:
+            # Only files are stored.
+            is_file = Reference.parse(event.payload_reference or "").root
+            places += (self._ask_owner, self._stored) if is_file else (self._ask_owner,)
         data = b""
         while True:
             query = ChunkQuery(event.route.address, event.payload_reference or "", number, len(data))
-            part = await self._ask(event, query, timeout_s)
+            part = await self._ask(event, places, query, timeout_s)
             data += part.data
             if not part.data or len(data) > (INDEX_BYTES_MAX if number == INDEX else CHUNK_BYTES):
                 raise FrameRejected("size", f"a chunk of a payload of {event.route.text}")
             if not part.more:
                 return data
 
-    async def _ask(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart:
+    async def _ask_owner(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart:
+        owner = self._runtime.directory.lookup(event.producer) or await self._find(event.producer)
+        if owner is None:
+            raise TransportTimeout("it is not running", subject=event.route.text, timeout_s=timeout_s)
+        return convert(
+            await self._requester.ask(owner, "payload", structs.asdict(query), timeout_s), ChunkPart
+        )
+
+    async def _ask(
+        self, event: Event[Any], places: list[Place], query: ChunkQuery, timeout_s: float
+    ) -> ChunkPart:
+        """Ask the places in turn. The one that answers is asked first for the next chunk."""
         loop, because, ask_s = self._runtime.loop, "it is not running", ASK_S
         end = loop.time() + timeout_s
         while (left_s := end - loop.time()) > 0:
-            try:
-                owner = self._runtime.directory.lookup(event.producer) or await self._find(event.producer)
-                if owner is not None:
-                    args = structs.asdict(query)
-                    answer = await self._requester.ask(owner, "payload", args, min(ask_s, left_s))
-                    return convert(answer, ChunkPart)
-            except MeshfoldError as error:
-                if not error.retryable:
-                    raise
-                because, ask_s = error.what, min(2 * ask_s, timeout_s)
+            errors: list[MeshfoldError] = []
+            for place in tuple(places):
+                try:
+                    part = await place(event, query, min(ask_s, left_s))
+                except MeshfoldError as error:
+                    if place == self._ask_owner and not (error.retryable or isinstance(error, PayloadGone)):
+                        raise
+                    errors.append(error)
+                    continue
+                if part is not None:
+                    places.insert(0, places.pop(places.index(place)))
+                    return part
+            # An owner that is only busy may still send what the store refuses.
+            refusals = [one for one in errors if not (one.retryable or isinstance(one, PayloadGone))]
+            if refusals and not any(isinstance(one, WouldBlock) for one in errors):
+                raise refusals[0]
+            if not any(one.retryable for one in errors):
+                raise errors[0]
+            because, ask_s = "; ".join(one.what for one in errors), min(2 * ask_s, timeout_s)
             await asyncio.sleep(PAUSE_S)
         raise TransportTimeout(
             f"the producer of {event.route.text} sent no payload for {timeout_s} s: {because}",

@@ -26,15 +26,31 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
-from meshfold.security import CaveatKind, Identity
+from meshfold.security import CaveatKind, GrantBook, Identity
 from msgspec import structs
 
-__all__ = ("PayloadServer",)
+__all__ = ("PayloadServer", "authorize")
 
 #: Sources that are read at once. The node needs its other threads for its own files.
 READS_MAX: Final = 2
 #: Queries that wait for them. Further readers are told to try again.
 WAITING_MAX: Final = 32
+
+
+def authorize(book: GrantBook, sender: Identity, address: Address, reference: Reference) -> Decision:
+    """Return the decision that lets a member open a payload.
+
+    :raises GrantDenied: if there is none
+    """
+    decision = book.require(sender.tag, Action.PAYLOAD_OPEN, address)
+    if reference.published_ms < book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address):
+        raise GrantDenied(
+            f"the grant of {sender.name} allows only later payloads of {address.short}",
+            principal=sender.name,
+            action="PAYLOAD_OPEN",
+            route=address.short,
+        )
+    return decision
 
 
 class PayloadServer:
@@ -63,7 +79,8 @@ class PayloadServer:
     async def _answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         query = convert(args, ChunkQuery)
         address = Address.parse(query.route)
-        decision = self._authorize(sender, address, Reference.parse(query.reference))
+        self._policy_sync.require_fresh()
+        decision = authorize(self._runtime.book, sender, address, Reference.parse(query.reference))
         route = self._shared(address.text)
         if route is None:
             # Readers try again, because this node may just have started.
@@ -86,19 +103,6 @@ class PayloadServer:
         if query.number == INDEX and not query.offset:
             self._runtime.audit.note(sender.name, "open payload", route.text, True, query.reference)
         return structs.asdict(ChunkPart(part, query.offset + len(part) < len(data)))
-
-    def _authorize(self, sender: Identity, address: Address, reference: Reference) -> Decision:
-        book = self._runtime.book
-        self._policy_sync.require_fresh()
-        decision = book.require(sender.tag, Action.PAYLOAD_OPEN, address)
-        if reference.published_ms < book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address):
-            raise GrantDenied(
-                f"the grant of {sender.name} allows only later payloads of {address.short}",
-                principal=sender.name,
-                action="PAYLOAD_OPEN",
-                route=address.short,
-            )
-        return decision
 
     def _read(self, route: Route[Any], query: ChunkQuery, decision: Decision) -> bytes:
         size_max = _limit(decision, CaveatKind.OPEN_BYTES)

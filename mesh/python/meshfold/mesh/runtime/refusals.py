@@ -32,6 +32,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_generation",
         "durable_acknowledge",
         "durable_trim",
+        "durable_chunk",
         "payload",
         "work_roster",
         "queue_lease",

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import msgspec
+from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.records import convert
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.work_names import TaskName
@@ -14,8 +15,9 @@ from meshfold.mesh.work.placement import place
 
 __all__ = ("Roster", "TaskReport")
 
-#: Timeout of a report, in seconds.
+#: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
 ASK_S: Final = 1.0
+ASK_S_MAX: Final = 8.0
 #: Equal answers in a row before tasks are handed over. A new leader of the voters does not know all candidates at first.
 STABLE_ROUNDS: Final = 3
 
@@ -47,6 +49,7 @@ class Roster:
         self._reports: dict[str, dict[str, TaskReport]] = {}
         self._placed: dict[str, str] = {}
         self._rounds = 0
+        self._ask_s = ASK_S
         #: the highest commit of each task that a candidate has reported, even one that is gone
         self.highest = {name.task: 0 for name in tasks}
 
@@ -57,7 +60,16 @@ class Roster:
             "ttl_ms": int(ttl_s * 1000),
             "report": msgspec.msgpack.encode(own),
         }
-        answer = convert(await self._voters.ask_once("work_roster", args, ASK_S), _Answer)
+        try:
+            answer = convert(await self._voters.ask_once("work_roster", args, self._ask_s), _Answer)
+        except TransportTimeout:
+            waited_s, self._ask_s = self._ask_s, min(2 * self._ask_s, ASK_S_MAX)
+            raise TransportTimeout(
+                f"no voter answered within {waited_s:g} s",
+                fix="check that the voters run, and that neither they nor this node are overloaded",
+                timeout_s=waited_s,
+            ) from None
+        self._ask_s = max(ASK_S, self._ask_s / 2)
         reports: dict[str, dict[str, TaskReport]] = {}
         for node, raw in answer.reports.items():
             # A candidate whose report does not fit gets no tasks from us.

@@ -11,10 +11,13 @@ import msgspec
 from meshfold.consensus import Token
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import Fenced, FrameRejected, TooLarge, WiringError, WouldBlock
+from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError, WouldBlock
 from meshfold.core.model.registry import Action
+from meshfold.core.payloads.chunks import INDEX
+from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.durable.messages import (
     Declare,
+    FetchChunk,
     Follow,
     Following,
     Proof,
@@ -22,9 +25,11 @@ from meshfold.mesh.durable.messages import (
     RouteState,
     Trim,
     Writer,
+    chunk_id,
     from_document,
     to_document,
 )
+from meshfold.mesh.payloads.server import authorize
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.authorization import grants_about, require_action, require_admin
 from meshfold.mesh.runtime.runtime import Runtime
@@ -68,6 +73,7 @@ class StoreHandlers:
         self._job: asyncio.Task[None] | None = None
         handlers.answers("durable_declare", self.declare)
         handlers.answers("durable_follow", self.follow)
+        handlers.answers("durable_chunk", self.chunk)
         handlers.answers("durable_prove", self.prove)
         handlers.answers("durable_state", self.state)
         handlers.answers("durable_routes", self.routes)
@@ -97,7 +103,11 @@ class StoreHandlers:
             known = ledger.routes.get(text)
             self._check_limits(sender, ledger, text)
             record = self._record(sender, query, known)
-            if known is None or known.retention.size_bytes != record.retention.size_bytes:
+            if (
+                known is None
+                or known.retention.size_bytes != record.retention.size_bytes
+                or not self._stream.is_updated
+            ):
                 await self._reserve(ledger, ledger.routes | {text: record})
             await self._catalog.put_route(text, record)
             ledger.routes[text] = record
@@ -154,7 +164,8 @@ class StoreHandlers:
         """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
         runtime, query = self._runtime, from_document(args, Follow)
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
-        name = await self._stream.find()
+        head = self._catalog.head()
+        name = await self._stream.find_promptly(None if head is None else head.stream)
         if name is None:
             async with self._keeper.checked(None) as ledger:
                 name = ledger.head.stream
@@ -167,11 +178,10 @@ class StoreHandlers:
             since_ns = max(
                 since_ns, *(runtime.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses)
             )
-        last = await self._stream.message(name, seq=query.after.seq) if query.after.seq else None
-        seq = last.seq + 1 if last is not None and since_ns <= last.time_ns == query.after.time_ns else 0
+        seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
         subjects = sorted(runtime.subjects.route_any_site("s", address) for address in addresses)
         backlog = await self._stream.consume(
-            name, sender.tag, query.inbox, subjects, seq=seq, since_ns=since_ns
+            name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )
         states = {one.text: state for one in addresses if (state := self._state(one.text)) is not None}
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
@@ -186,6 +196,25 @@ class StoreHandlers:
                 f"{sender.name} has {CONSUMERS_EACH_MAX} readers of durable routes", fix="close some"
             )
         names.add(self._stream.consumer_name(sender.tag, inbox))
+
+    async def chunk(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.
+
+        :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which only the owner enforces
+        """
+        runtime, query = self._runtime, from_document(args, FetchChunk)
+        address, chunk = Address.parse(query.chunk.route), query.chunk
+        decision = authorize(runtime.book, sender, address, Reference.parse(chunk.reference))
+        head, writer = self._catalog.head(), self._catalog.writer(address.text, query.producer)
+        if head is None or writer is None or decision.limits:
+            raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
+        if chunk.number == INDEX and not chunk.offset:
+            runtime.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
+        subject = runtime.subjects.chunk(chunk_id(query.producer, chunk), address)
+        await self._stream.send_message(
+            head.stream, subject, query.after, f"{runtime.subjects.inbox(sender.tag)}.{query.inbox}"
+        )
+        return {"identity": writer.identity}
 
     def _usage(self, address: str) -> Usage:
         if (ledger := self._keeper.current) is not None and address in ledger.routes:

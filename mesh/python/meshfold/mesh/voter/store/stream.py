@@ -1,17 +1,24 @@
-"""`Stream`: the calls of JetStream's API. Only voters may make them."""
+"""`Stream`: the calls of JetStream's API. Only voters may make them.
+
+A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for minutes it assigns new consumers
+to the dead server. Consumers are then created as `direct` ones, for which the leader of the stream is enough.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
 import msgspec
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
 from meshfold.mesh.durable.entry_reader import HEARTBEAT_S
-from meshfold.mesh.durable.jetstream import JetStream, not_enabled
+from meshfold.mesh.durable.jetstream import NO_MESSAGE, JetStream, not_enabled
+from meshfold.mesh.durable.messages import Anchor
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("StoredMessage", "Stream", "StreamInfo")
@@ -26,8 +33,13 @@ UNUSED_S: Final = 5
 REPLICAS: Final = 3
 #: Space beyond the routes' own, for what arrives before old entries are removed: a quarter, and this much.
 SPARE_BYTES: Final = 64 * 1024 * 1024
-#: Error codes of the server.
-NO_MESSAGE: Final = (10037, 10043, 10057)
+#: A cluster that does not answer a call for a reader within the first time counts as degraded for the second, in seconds.
+PROMPT_S: Final = 0.3
+DEGRADED_S: Final = 180.0
+#: Seconds after which such a call to a degraded cluster is sent again. It drops calls during an election.
+AGAIN_S: Final = 0.15
+#: If the place of a reader cannot be looked up, it begins so much earlier. The servers' clocks must agree that well.
+SLACK_NS: Final = 10 * 10**9
 
 
 def _malformed(what: object) -> StoreUnavailable:
@@ -103,6 +115,19 @@ class Stream:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self.jetstream = JetStream(runtime)
+        #: whether the stream is known to have the subjects of this version
+        self.is_updated = False
+        self._degraded_until = 0.0
+        #: the server does not list them
+        self._direct: set[str] = set()
+
+    @property
+    def _degraded(self) -> bool:
+        return self._runtime.loop.time() < self._degraded_until
+
+    @property
+    def _subjects(self) -> list[str]:
+        return [self._runtime.subjects.every(one) for one in ("s", "sc", "sp")]
 
     async def _call(self, what: str, kind: type[T], **body: Any) -> T:
         transport = self._runtime.transport
@@ -115,6 +140,41 @@ class Stream:
             if transport.connected and not transport.server.get("jetstream"):
                 raise not_enabled() from None
             raise
+
+    async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Make a call that a reader waits for. It must be idempotent."""
+        if not self._runtime.transport.server.get("cluster"):
+            return await call()
+
+        async def later(seconds: float) -> T:
+            await asyncio.sleep(seconds)
+            return await call()
+
+        if self._degraded:
+            return await first_of(*(later(at * AGAIN_S) for at in range(int(CALL_S / AGAIN_S))))
+        try:
+            async with asyncio.timeout(PROMPT_S):
+                return await call()
+        except (TimeoutError, TransportTimeout, StoreUnavailable) as error:
+            self._degraded_until = self._runtime.loop.time() + DEGRADED_S
+            self._direct.clear()
+            raise _malformed(str(error) or "the cluster is slow") from None
+
+    async def find_promptly(self, known: str | None) -> str | None:
+        """As `find`, for a reader. A degraded cluster is not asked if the name is known."""
+        if known is None:
+            return await self.find()
+        return known if self._degraded else await self._promptly(self.find)
+
+    async def start_after(self, name: str, after: Anchor, since_ns: int) -> tuple[int, int]:
+        """Return `seq` and `since_ns` for a consumer that continues after a message, or from a time if that one is gone."""
+        try:
+            last = await self._promptly(lambda: self.message(name, seq=after.seq)) if after.seq else None
+        except StoreUnavailable:
+            if not self._degraded:
+                raise
+            return 0, max(since_ns, after.time_ns - SLACK_NS)
+        return last.seq + 1 if last is not None and since_ns <= last.time_ns == after.time_ns else 0, since_ns
 
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
@@ -129,7 +189,7 @@ class Stream:
             _Answer,
             name=name,
             description=f"durable routes of the mesh {runtime.context.mesh}",
-            subjects=[runtime.subjects.every("s"), runtime.subjects.every("sc")],
+            subjects=self._subjects,
             storage="file",
             discard="new",
             max_bytes=_with_spare(reserved_bytes),
@@ -142,8 +202,10 @@ class Stream:
         info = await self.info(name)
         # With less than it holds, the server would remove the oldest messages of any route.
         size = max(_with_spare(reserved_bytes), info.state.size_bytes + SPARE_BYTES)
-        if size != info.config.get("max_bytes"):
-            await self._call(f"STREAM.UPDATE.{name}", _Answer, **info.config | {"max_bytes": size})
+        config = info.config | {"max_bytes": size, "subjects": self._subjects}
+        if config != info.config:
+            await self._call(f"STREAM.UPDATE.{name}", _Answer, **config)
+        self.is_updated = True
 
     async def info(self, name: str, subjects: str = "") -> StreamInfo:
         """Return the state, with the number of messages of each subject that matches `subjects`."""
@@ -155,6 +217,11 @@ class Stream:
     async def message(self, name: str, **which: int | str) -> StoredMessage | None:
         """Return a message by `seq`, or the `next_by_subj` from there, or None if there is none."""
         return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
+
+    async def send_message(self, name: str, subject: str, after: int, inbox: str) -> None:
+        """Let the server send the next message of a subject to the inbox of another node."""
+        body = msgspec.json.encode({"seq": after + 1, "next_by_subj": subject})
+        await self._runtime.transport.publish(f"$JS.API.STREAM.MSG.GET.{name}", body, reply=inbox)
 
     async def delete(self, name: str, seq: int) -> None:
         """Remove a message, if it is there."""
@@ -206,9 +273,13 @@ class Stream:
             config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": seq}
         elif since_ns:
             config |= {"deliver_policy": "by_start_time", "opt_start_time": _format_time(since_ns)}
-        made = await self._call(
-            f"CONSUMER.CREATE.{name}.{consumer}", _Answer, stream_name=name, config=config
+        if direct := self._degraded:
+            config["direct"] = True
+        made = await self._promptly(
+            lambda: self._call(f"CONSUMER.CREATE.{name}.{consumer}", _Answer, stream_name=name, config=config)
         )
+        if direct:
+            self._direct.add(consumer)
         return made.num_pending + int(made.delivered.get("consumer_seq", 0))
 
     @staticmethod
@@ -222,7 +293,7 @@ class Stream:
         while True:
             page = (await self._call(f"CONSUMER.NAMES.{name}", _Answer, offset=len(names))).consumers or []
             if names.issuperset(page):
-                return names
+                return names | self._direct if self._degraded else names
             names.update(page)
 
 

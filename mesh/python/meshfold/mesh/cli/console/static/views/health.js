@@ -31,18 +31,30 @@ const SITES = [
     title, (site) => count(sum(site.routes, (row) => row[field])), "number",
   ]),
 ];
+const TASKS = [
+  ["Work", (task) => html`<b>${task.work}</b>`],
+  ["Task", (task) => task.task],
+  ["Node", (task) => task.node],
+  ["Read", (task) => count(task.counters.read), "number"],
+  ["Published", (task) => count(task.counters.published), "number"],
+  ["Jobs", (task) => task.gauges.jobs ?? "–", "number"],
+  ["Dead letters", (task) => task.gauges.dead_letters ?? "–", "number"],
+];
 
 export function HealthView({ mesh }) {
   useWatch(() => ["health"]);
   const sites = mesh.nodes.map((node) => node.site).filter(Boolean);
   const aged = (all, answer) => [...all, ["Age", (row) => age(mesh, [answer(row)].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
+  const tasks = mesh.nodes.flatMap(({ name, status }) => (status?.work ?? []).map((task) => ({ ...task, node: name })));
   return html`
     <${Head} title="Health" about="What needs attention, and what to do about it." />
     <${Card} title="Problems">
       ${mesh.problems.length ? mesh.problems.map(problem) : note("No node reports a problem. `meshfold doctor` also checks the broker and the keys.")}
     <//>
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>
+    ${tasks.length > 0 && html`
+      <${Card} title="Work and queues"><${Table} columns=${TASKS} rows=${tasks} id=${(task) => `${task.node}/${task.work}/${task.task}`} /><//>`}
     ${sites.length > 0 && html`<${Card} title="Sites"><${Table} columns=${aged(SITES, (site) => site)} rows=${sites} /><//>`}
     <${Card} title="Nodes"><${Table} columns=${aged(NODES, (node) => node.status)} rows=${mesh.nodes} empty="No node answers." /><//>`;
 }

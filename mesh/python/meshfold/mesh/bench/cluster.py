@@ -1,0 +1,32 @@
+"""Three NATS servers as a cluster on this machine, in place of the one server of a local mesh."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Generator
+
+from meshfold.mesh.broker.server import EmbeddedServer
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.local import LocalMesh
+
+__all__ = ("clustered",)
+
+
+@contextlib.contextmanager
+def clustered(mesh: LocalMesh) -> Generator[dict[str, EmbeddedServer]]:
+    """Run the servers, and yield them by name. Nodes that start afterwards use them."""
+    assert mesh.context is not None and mesh.context.authority_dir is not None
+    accounts = AuthorityFolder.open(mesh.context.authority_dir).accounts
+    with contextlib.ExitStack() as stack:
+        # Each port is held until its server starts.
+        held = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+        routes = ", ".join(f'"nats://127.0.0.1:{one.getsockname()[1]}"' for one in held)
+        servers: dict[str, EmbeddedServer] = {}
+        for name, one in zip("abc", held, strict=True):
+            extra = f'server_name: {name}\ncluster {{ name: local, listen: "127.0.0.1:{one.getsockname()[1]}", routes: [{routes}] }}\n'
+            one.close()
+            servers[name] = EmbeddedServer.start(mesh.state_dir / f"server-{name}", accounts, extra=extra)
+            stack.callback(servers[name].stop)
+        mesh.announce(",".join(one.url for one in servers.values()))
+        yield servers

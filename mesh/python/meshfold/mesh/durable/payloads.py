@@ -1,0 +1,174 @@
+"""`StoredPayloads`: lazy payloads at the broker, so that they can be opened while their owner is offline.
+
+Each chunk is one sealed frame on a subject of its own, which readers of the route's events do not get. To fetch it, a reader asks a
+voter, who checks the grant and lets the broker send it to the reader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+import msgspec
+from meshfold.core import Event, Route
+from meshfold.core.errors import (
+    ConfigError,
+    FrameRejected,
+    KeyMissing,
+    MeshfoldError,
+    PayloadGone,
+    StoreUnavailable,
+    TooLarge,
+    TransportTimeout,
+    WiringError,
+)
+from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
+from meshfold.core.payloads.reference import Reference
+from meshfold.mesh.durable.entry import Envelope, Sections, unpack
+from meshfold.mesh.durable.follower import KEY_POLL_S, key_is_gone
+from meshfold.mesh.durable.jetstream import NO_MESSAGE
+from meshfold.mesh.durable.log import DurableLog
+from meshfold.mesh.durable.messages import Declared, FetchChunk, chunk_id, from_document, to_document
+from meshfold.mesh.durable.options import ShareOptions
+from meshfold.mesh.durable.proofs import ASK_S
+from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.policy_sync import PolicySync
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Header, Identity, Opened
+from meshfold.security.stored import chunk_address
+
+__all__ = ("StoredPayloads",)
+
+#: Foreign messages on the subject of a chunk that a reader skips. The voters remove them within seconds.
+FOREIGN_MAX: Final = 16
+
+
+class _Message(msgspec.Struct):
+    seq: int
+    data: bytes = b""
+
+
+class _Writer(msgspec.Struct):
+    identity: bytes = b""
+
+
+class StoredPayloads:
+    """Stores and fetches chunks for one node. Call it in the node's event loop."""
+
+    def __init__(
+        self, runtime: Runtime, voters: VoterClient, policy_sync: PolicySync, log: DurableLog
+    ) -> None:
+        self._runtime = runtime
+        self._voters = voters
+        self._policy_sync = policy_sync
+        self._log = log
+
+    async def store(self, event: Event[Any], options: ShareOptions, timeout_s: float) -> None:
+        """Store a payload of this node. See `Node.store_payload`."""
+        route, reference = event.route, event.payload_reference or ""
+        fetch = self._source(event)
+        index = ChunkIndex.parse(await asyncio.to_thread(fetch, INDEX), route.text)
+        if index.size > (limit := options.retention.size_bytes // 2):
+            raise TooLarge(
+                f"a payload of {index.size} bytes needs more than half of the space of {route.text}",
+                fix=f"share the route with keep_bytes={2 * index.size} or more",
+                item=route.text,
+                size_bytes=index.size,
+                limit_bytes=limit,
+            )
+        declared = await self._log.declare(route, options.contract, options.retention)
+        # The index comes last, so that no reader begins with an incomplete payload.
+        for number in (*range(index.count), INDEX):
+            data = await asyncio.to_thread(fetch, number)
+            for offset in reversed(range(0, len(data), CHUNK_BYTES)):
+                part = ChunkPart(data[offset : offset + CHUNK_BYTES], offset + CHUNK_BYTES < len(data))
+                name = chunk_id(event.producer, ChunkQuery(route.address, reference, number, offset))
+                await self._store(route, name, part, declared, timeout_s)
+
+    def _source(self, event: Event[Any]) -> Fetch:
+        graph, reference = self._runtime.graph, event.payload_reference
+        # The hash in the event proves the chunks, even after their owner was revoked.
+        if event.producer != graph.producer or reference is None or not Reference.parse(reference).root:
+            raise WiringError(
+                f"{event.id} is not a file that this node has published",
+                fix="pass an event of graph.payloads.publish_file, or one that forwards it",
+                item=event.route.text,
+            )
+        return graph.payloads.chunks(event.route, reference)
+
+    async def _store(
+        self, route: Route[Any], name: bytes, part: ChunkPart, declared: Declared, timeout_s: float
+    ) -> None:
+        log, subject = self._log, self._runtime.subjects.chunk(name, route.addr)
+        batch, why = Sections(1, 1, name + bytes([part.more]), part.data), "its key is missing"
+        try:
+            async with asyncio.timeout(timeout_s):
+                stamp = await log.wait_for_stamp(route)
+                frames = log.seal(route, batch, stamp, Envelope(), address=chunk_address(route.addr))
+                why = "the broker does not answer"
+                await log.store_patiently(route, frames, declared, subject)
+        except TimeoutError:
+            raise TransportTimeout(
+                f"no chunk of a payload of {route.text} was stored for {timeout_s} s: {why}",
+                fix="call store_payload again; after an upgrade of the voters, restart this node first",
+                subject=route.text,
+                timeout_s=timeout_s,
+            ) from None
+
+    async def fetch(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+        """Return a chunk as its producer stored it, or None if the store does not have it.
+
+        :raises GrantDenied: if this node may not open it, or needs REPLAY_READ for its key
+        :raises PayloadGone: if its key was shredded
+        :raises MeshfoldError: as `VoterClient.ask` and `JetStream.request`
+        """
+        name, after = chunk_id(event.producer, query), 0
+        for _ in range(FOREIGN_MAX):
+            if (found := await self._message(event.producer, query, after, timeout_s)) is None:
+                return None
+            writer, message = found
+            try:
+                opened = await self._open(event.route, unpack(message.data)[0], writer)
+                meta = Envelope.unwrap(opened.meta)[1]
+                if meta[:-1] != name:
+                    raise FrameRejected("route", "another chunk")
+                return ChunkPart(opened.payload or b"", bool(meta[-1]))
+            except FrameRejected as error:
+                self._runtime.refusals.reject(error.reason, event.route.text)
+                after = message.seq
+        raise StoreUnavailable("foreign messages hide a stored chunk", path="jetstream", because="unsure")
+
+    async def _message(
+        self, producer: bytes, query: ChunkQuery, after: int, timeout_s: float
+    ) -> tuple[Identity, _Message] | None:
+        writer = _Writer()
+
+        async def ask(reply: str) -> None:
+            args = to_document(FetchChunk(query, producer, after, reply.split(".", 2)[2]))
+            writer.identity = from_document(
+                await self._voters.ask("durable_chunk", args, ASK_S), _Writer
+            ).identity
+
+        try:
+            answer = await self._log.jetstream.receive(ask, query.route, timeout_s)
+        except MeshfoldError as error:
+            # Voters of an earlier version do not know the query.
+            if isinstance(error, PayloadGone | ConfigError) or error.fields.get("err_code") in NO_MESSAGE:
+                return None
+            raise
+        return Identity.parse(writer.identity), from_document(answer.get("message"), _Message)
+
+    async def _open(self, route: Route[Any], frame: bytes, writer: Identity) -> Opened:
+        runtime, address, attempts = self._runtime, chunk_address(route.addr), 0
+        while True:
+            try:
+                return runtime.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
+            except KeyMissing:
+                attempts += 1
+            if key_is_gone(runtime, route, Header.parse(frame), attempts):
+                raise PayloadGone(
+                    f"the key of a payload of {route.text} was shredded", event="", route=route.text
+                )
+            self._policy_sync.request_keys()
+            await asyncio.sleep(KEY_POLL_S)
