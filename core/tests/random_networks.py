@@ -108,7 +108,7 @@ def build(
     runs: Sequence[Run],
     nodes: Sequence[str | None] = (None,),
 ) -> None:
-    """Add and connect the actors `a0`, `a1` and so on. The input of the network is `a0.in0`."""
+    """Add and connect the actors `a0`, `a1` and so on. The input of the network is `a0.in0`. `nodes` has the node of each."""
     for at, shape in enumerate(shapes):
         run = chance.choice(runs)
         policies: list[Policy] = [Retry(1, backoff=0), Retry(2, backoff=0.0005)]
@@ -122,7 +122,7 @@ def build(
             config={"shape": shape},
             run=run,
             on_failure=chance.choice(policies),
-            on=chance.choice(nodes),
+            on=nodes[at % len(nodes)],
         )
         for number, producers in enumerate(shape.sources if at else ()):
             for producer in producers:

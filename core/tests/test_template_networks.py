@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from meshfold.core import Graph, Schema, SchemaMismatch, WouldBlock, expression
+from meshfold.core import Graph, Schema, SchemaMismatch, WiringError, WouldBlock, expression, route
 from meshfold.core.actors import DeadLetter, Network, Restart, Retry, Stop, actor, template
 from meshfold.core.actors.streams.frames import DATA, END, STREAMS_MAX, Frame
 from meshfold.core.stores import Keyspace
@@ -372,3 +372,21 @@ def test_cron_follows_a_clock_that_is_set() -> None:
             rig.wait(60)
             rig.wait(60)
         assert [run["time"] for _, run in rig.taken()] == [utc("2026-01-01T12:00") * 10**9]
+
+
+def test_a_graph_with_actors_is_rebuilt_from_its_network_file_and_its_manifest(tmp_path: Path) -> None:
+    with Graph() as graph, chain(graph, read, template("compute", expression="temp")) as net:
+        net.start()
+        copy = route("desk", "temp", "copy", schema=net.route("a1.out").schema)
+        graph.connect(net.route("a1.out"), copy)
+        manifest = graph.manifest().encode()
+        net.save(tmp_path / "net.toml")
+        with pytest.raises(WiringError, match="a0 would be removed"):
+            graph.plan(Graph().manifest(), prune=True)
+    with pytest.raises(WiringError, match="start its network"):
+        Graph.load(manifest)
+    with Network.load(tmp_path / "net.toml", actors={"read": read}) as net:
+        net.start()
+        net.graph.plan(manifest).apply()
+        net.publish("a0.temp", 2.0)
+        assert net.graph.replay(copy).events[-1].value == 2.0

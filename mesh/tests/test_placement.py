@@ -7,16 +7,18 @@ import random
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
-from meshfold.core.errors import GrantDenied, SchemaMismatch, WiringError
+from meshfold.core.actors.spec import Crossing
+from meshfold.core.errors import GrantDenied, SchemaMismatch, WiringError, WouldBlock
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh import Node, NodePlacement
 from meshfold.mesh.local import LocalMesh
@@ -28,8 +30,11 @@ pytestmark = pytest.mark.slow
 WAIT_S = 60.0
 #: The pause of loops that wait for a condition.
 POLL_S = 0.01
-#: PLACED_SEEDS=10000 makes the slow test a long run. Each 20 seeds have a mesh of their own.
-SEEDS = int(os.environ.get("PLACED_SEEDS", "20"))
+#: PLACED_SEEDS=10000 makes the slow test a long run.
+SEEDS = int(os.environ.get("PLACED_SEEDS", "80"))
+#: Opening bridges costs more than running a network. So a series of seeds has one placement of its actors, and keeps its bridges.
+SERIES = min(SEEDS // 8, 100)
+SERIES_IN_A_MESH = 8
 CONTRACTS = pytest.mark.parametrize("contract", ["effectively_once", "at_most_once"])
 Nodes = tuple[Node, Node]
 
@@ -58,16 +63,35 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 class Placed:
     """The same subgraph in a network on each node."""
 
-    def __init__(self, nodes: Nodes, name: str, inner: Network, contract: Any = "effectively_once") -> None:
+    def __init__(
+        self,
+        nodes: Nodes,
+        name: str,
+        inner: Network,
+        contract: Any = "effectively_once",
+        capacity: int = 4096,
+        kind: type[NodePlacement] = NodePlacement,
+    ) -> None:
         self.name, self.nodes = name, nodes
-        self.placements = [NodePlacement(node, contract=contract, keep_bytes=32 << 20) for node in nodes]
+        self.placements = [
+            kind(node, contract=contract, capacity=capacity, keep_bytes=32 << 20) for node in nodes
+        ]
         self.nets = [
             Network(node.graph, "edge", placement=one)
             for node, one in zip(nodes, self.placements, strict=True)
         ]
-        self._homes = {info.name: int(info.on == "desk") for info in inner.actors()}
+        self.observers = ExitStack()
+        self._homes: dict[str, int] = {}
+        self.use(inner)
+
+    def use(self, inner: Network) -> None:
+        """Put a subgraph with new states in the place of the present one."""
         for net in self.nets:
-            net.add(name, inner)
+            with net.edit():
+                if self._homes:
+                    net.remove(self.name)
+                net.add(self.name, inner)
+        self._homes = {info.name: int(info.on == "desk") for info in inner.actors()}
 
     def net_of(self, port: str) -> Network:
         return self.nets[self._homes[port.partition(".")[0]]]
@@ -77,7 +101,8 @@ class Placed:
             net.start()
         for placement in self.placements:
             for bridge in placement.bridges:
-                bridge.ready(WAIT_S).result()
+                if bridge.state != "ready":
+                    bridge.ready(WAIT_S).result()
 
     def publish(self, port: str, *values: Any) -> None:
         for value in values:
@@ -85,7 +110,11 @@ class Placed:
 
     def results(self, port: str) -> list[Any]:
         net, found = self.net_of(port), list[Any]()
-        net.graph.observe(net.route(f"{self.name}.{port}"), lambda event: found.append(event.value))
+        self.observers.enter_context(
+            net.graph.observe(
+                net.route(f"{self.name}.{port}"), lambda event: found.append(event.value), replay_latest=False
+            )
+        )
         return found
 
     def close(self) -> None:
@@ -186,6 +215,49 @@ def test_r45_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Node
         assert found == [100, 101, 102, 103]
 
 
+def test_r15_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes) -> None:
+    with closing(Placed(nodes, "slow", chain(), capacity=8)) as placed:
+        writer, reader = placed.nets
+        sent, found = placed.results("a.out"), placed.results("b.out")
+        placed.publish("a.in", *range(100))
+        writer.start()
+        with reader.graph.stream(reader.route("slow.b.in"), capacity=5, overflow="block"):
+            for ahead in (8, 13):
+                eventually(lambda: len(sent) == ahead, sent)  # noqa: B023 - it is called at once
+                with pytest.raises(WouldBlock):
+                    writer.graph.try_publish(writer.route("slow.a.in"), -1)
+                assert [
+                    (row.capacity, row.available) for row in writer.graph.flow.credit() if row.name == "desk"
+                ] == [(8, 0)]
+                reader.start()
+        eventually(lambda: found == [(number, number) for number in range(100)], found)
+
+
+def test_r15_a_durable_connection_between_nodes_does_not_wait_for_its_reader(nodes: Nodes) -> None:
+    with closing(Placed(nodes, "kept", chain(durable=True), capacity=1)) as placed:
+        found = placed.results("b.out")
+        placed.nets[0].start()
+        placed.publish("a.in", *range(100))
+        placed.nets[1].start()
+        eventually(lambda: found == [(number, number) for number in range(100)], found)
+
+
+def test_r03_a_placed_network_continues_its_initial_events_where_it_stopped(nodes: Nodes) -> None:
+    inner = chain()
+    for number in range(20):
+        inner.publish("a.in", number)
+    for life in range(4):
+        with closing(Placed(nodes, "initial", inner, capacity=8)) as placed:
+            writer = placed.nets[0]
+            writer.start()
+            assert writer.graph.flow.published(writer.route("initial.a.out")) == min(8 * life + 8, 20)
+    with closing(Placed(nodes, "initial", inner)) as placed:
+        found = placed.results("b.out")
+        placed.start()
+        placed.publish("a.in", 20)
+        eventually(lambda: found == [(number, number) for number in range(21)], found)
+
+
 def test_r45_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
     placement = NodePlacement(nodes[0])
     net = Network(nodes[0].graph, "foreign", placement=placement)
@@ -249,26 +321,66 @@ def test_r40_r41_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left
         eventually(lambda: found == [True, True], found)
 
 
-def check_seed(nodes: Nodes, seed: int) -> None:
+class Keeping(NodePlacement):
+    """Closes its bridges only when the network stops."""
+
+    kept: tuple[Crossing, ...] = ()
+    stops = False
+
+    def prepare(self, crossings: Sequence[Crossing]) -> None:
+        self.kept = () if self.stops else tuple(dict.fromkeys((*self.kept, *crossings)))
+        super().prepare(self.kept)
+
+
+def check_seed(placed: Placed, homes: list[str], seed: int) -> None:
     chance, inner = random.Random(seed), Network(Graph(), "inner")
     shapes = shapes_of(chance)
-    build(inner, shapes, chance, ["inline", "thread", "loop"], ["edge", "desk"])
-    with closing(
-        Placed(nodes, f"seed{seed}", inner, "effectively_once" if seed % 4 else "at_most_once")
-    ) as placed:
-        found = [placed.results(f"a{at}.out") for at in range(len(shapes))]
-        placed.start()
-        placed.publish("a0.in0", *range(EVENTS))
-        eventually(lambda: certain(shapes, found) == reference(shapes), f"seed {seed}")
-        assert all(net.drain(WAIT_S) and unexplained(net.graph) == 0 for net in placed.nets), f"seed {seed}"
-        assert nodes[0].audit_flow().result()["unexplained"] == 0, f"seed {seed}"
-    assert certain(shapes, found) == reference(shapes), f"seed {seed}"
+    build(inner, shapes, chance, ["inline", "thread", "loop"], homes)
+    placed.use(inner)
+    placed.start()
+    found = [placed.results(f"a{at}.out") for at in range(len(shapes))]
+    bridges = [bridge for one in placed.placements for bridge in one.bridges]
+    placed.publish("a0.in0", *range(EVENTS))
+    expected = reference(shapes)
+    eventually(lambda: certain(shapes, found) == expected, f"seed {seed}")
+
+    def arrived() -> bool:
+        assert all(net.drain(WAIT_S) for net in placed.nets), f"seed {seed}"
+        left = Counter[str]()
+        for bridge in bridges:
+            counters = bridge.counters
+            left[bridge.route.text] += (
+                counters["offered"] if "offered" in counters else -counters["delivered"]
+            )
+        return not any(left.values())
+
+    # The second look drains what has arrived during the first.
+    for _ in range(2):
+        eventually(arrived, f"seed {seed}")
+    assert [unexplained(net.graph) for net in placed.nets] == [0, 0], f"seed {seed}"
+    assert certain(shapes, found) == expected, f"seed {seed}"
+    placed.observers.close()
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, 20))
+def check_series(nodes: Nodes, series: int) -> None:
+    chance = random.Random(series)
+    homes = chance.sample(["edge", "desk"], 2) + chance.choices(["edge", "desk"], k=5)
+    contract, capacity = "effectively_once" if series % 4 else "at_most_once", 4096 if series % 8 != 1 else 16
+    with closing(Placed(nodes, f"series{series}", chain(), contract, capacity, Keeping)) as placed:
+        try:
+            for seed in range(series * SERIES, (series + 1) * SERIES):
+                check_seed(placed, homes, seed)
+            assert nodes[0].audit_flow().result()["unexplained"] == 0, f"series {series}"
+        finally:
+            for one in placed.placements:
+                cast("Keeping", one).stops = True
+
+
+@pytest.mark.timeout(max(300, 10 * SERIES))
+@pytest.mark.parametrize("first", range(0, SEEDS // SERIES, SERIES_IN_A_MESH))
 def test_r45_random_networks_on_two_nodes_match_the_reference(
     first: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     with two_nodes(tmp_path_factory) as nodes:
-        for seed in range(first, first + 20):
-            check_seed(nodes, seed)
+        for series in range(first, min(first + SERIES_IN_A_MESH, SEEDS // SERIES)):
+            check_series(nodes, series)

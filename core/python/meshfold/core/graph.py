@@ -579,7 +579,8 @@ class Graph(Kernel):
 
         :param functions: Python functions by the names that the manifest gives them
         :param options: keyword arguments of `Graph`
-        :raises WiringError: if the document is not a manifest, or its wiring is not valid
+        :raises WiringError: if the document is not a manifest, or its wiring is not valid; or if it has actors. Start their
+            network in a new graph, and use `plan` for the rest
         """
         from meshfold.core.manifest.document import read_manifest
 

@@ -256,7 +256,8 @@ class Network(Closing):
 
         :param flow: makes the connection lossy. With `backpressure="isolate"`, events that find the input full are dropped.
             With an `overflow` rule that drops, it has a queue of its own. Drops are counted
-        :param durable: events wait in the store of the network, so the sender waits only for the disk
+        :param durable: events wait in the store of the network, so the sender waits only for the disk. Between nodes,
+            they wait at the broker
         :raises WiringError: if there is no such output or input, if the two are already connected, or if the connection would
             close a cycle in which all actors run inline or no connection is lossy or durable
         :raises SchemaMismatch: if the types of the two ports differ
@@ -397,8 +398,9 @@ class Network(Closing):
         """Publish a value on an input. While the network is stopped, the value is kept. Each input gets its values in order.
 
         Waits while the input is full, except in observers and in actors of this network, whose values are kept instead.
-        Values that are published before an actor first runs are its initial events. With a store, they are left out if the
-        last run had the same ones for this input. Other values are on disk after `sync`.
+        Values that are published before an actor first runs are its initial events. With a store, or on a node that saves
+        its actors, they are left out if the last run had the same ones for this input.
+        Other values are on disk after `sync`.
 
         :param port: the actor and its input, such as `first.value`, or an exposed name
         :raises EncodeError: if the value does not fit the type of the input; nothing was published

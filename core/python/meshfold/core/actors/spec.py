@@ -24,6 +24,7 @@ __all__ = (
     "InitialSpec",
     "NetworkSpec",
     "NetworkTemplate",
+    "Note",
     "Placement",
 )
 
@@ -118,11 +119,27 @@ class Crossing:
     """A route that is written on one node and read on another.
 
     :param leaves: whether it is written here
+    :param durable: whether its events wait on disk, so that the sender does not wait for the reader
+    :param reader: the node that reads it
     """
 
     route: Route[Any]
     leaves: bool
     lossy: bool
+    durable: bool = False
+    reader: str | None = None
+
+
+class Note(Protocol):
+    """State of a network that belongs to none of its actors."""
+
+    def save(self) -> bytes:
+        """Return it. Called between two turns."""
+        ...
+
+    def load(self, data: bytes) -> None:
+        """Continue with what `save` has returned."""
+        ...
 
 
 class Placement(Protocol):
@@ -147,8 +164,11 @@ class Placement(Protocol):
         """Save the states of the actors, if the placement keeps them. Called when they have halted to stop."""
         ...
 
-    def restore(self) -> None:
-        """Give new actors the states that were saved. Called before their first tick."""
+    def restore(self, note: Note) -> None:
+        """Give new actors the states that were saved. Called before their first tick.
+
+        :param note: is restored and saved together with them
+        """
         ...
 
     def open(self) -> None:

@@ -423,8 +423,20 @@ def make_plan(features: Features, target: Manifest, functions: Functions, prune:
         plan.add += added
         plan.changes += [Change("-", kind, _title(entry)) for entry in gone]
         plan.changes += [Change("+", kind, _title(entry)) for entry in added]
+    _check_actors(plan)
     _check_functions(plan)
     return plan
+
+
+def _check_actors(plan: Plan) -> None:
+    """Check that no actor comes or goes. Only its network has its code, settings, workers and effects."""
+    for entries, what, fix in (
+        (plan.add, "is not installed", "start its network in a graph, then use graph.plan(manifest).apply()"),
+        (plan.remove, "would be removed", "remove it from its network, or close the network"),
+    ):
+        for entry in entries:
+            if isinstance(entry, OperatorEntry) and entry.label == "actor":
+                raise WiringError(f"manifest: the actor {entry.name[:60]} {what}", fix=fix, item=entry.name)
 
 
 def _check_functions(plan: Plan) -> None:
@@ -432,12 +444,6 @@ def _check_functions(plan: Plan) -> None:
     needed: Counter[str] = Counter()
     for entry in plan.add:
         if isinstance(entry, OperatorEntry):
-            if entry.label == "actor":
-                raise WiringError(
-                    f"manifest: the actor {entry.name[:60]} is not installed",
-                    fix="start its network first",
-                    item=entry.name,
-                )
             needed.update(name for stage in entry.stages for _, name in stage.functions)
             needed.update([entry.observer] if entry.observer is not None else [])
         if isinstance(entry, BindingEntry) and entry.reconcile is not None:

@@ -36,6 +36,10 @@ class _Reader(Protocol):
     def latest(self) -> Event[Any] | None: ...
 
 
+class _StoredReader(_Reader, Protocol):
+    def last_seq(self, producer: bytes, incarnation: bytes) -> int | None: ...
+
+
 B = TypeVar("B")
 
 
@@ -61,7 +65,7 @@ class Bridges:
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
         #: read from the store, so they need no heartbeats of the producers
-        self.stored: dict[str, _Reader] = {}
+        self.stored: dict[str, _StoredReader] = {}
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}
         #: routes that this node asked other nodes to write, the last one at the end

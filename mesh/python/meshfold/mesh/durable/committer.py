@@ -7,7 +7,7 @@ up to there. A position can be in the middle of a batch.
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
@@ -15,6 +15,9 @@ from meshfold.mesh.durable.local_store import LocalStore, Row
 from meshfold.mesh.durable.operator_states import OperatorStates
 from meshfold.mesh.durable.outbox import Outbox
 from meshfold.mesh.runtime.runtime import Runtime
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.spec import Note
 
 __all__ = ("Committer", "Input", "Output")
 
@@ -122,10 +125,12 @@ class Committer:
             self._restored = True
             self._states.dump()
 
-    async def attach(self, network: str, *, restore: bool) -> None:
+    async def attach(self, network: str, note: Note, *, restore: bool) -> None:
         """Make the actors of a network part of the cuts. See `OperatorStates.attach`."""
         await self.restore()
-        self._dropped(self._states.attach(network, restore=restore), "its network no longer has it here")
+        self._dropped(
+            self._states.attach(network, note, restore=restore), "its network no longer has it here"
+        )
 
     async def detach(self, network: str) -> None:
         """Write a cut with the actors of a network, and keep their states in later cuts. It is repeated if it has to wait."""

@@ -163,12 +163,15 @@ class HistoryRead(DurableRead):
         if self._follower is None or self._seeking is not None:
             return {}
         exact = (self._in_cut or final) and not self._redelivers
-        position = self._follower.position
+        return {self._key: (_EXACT if exact else _BEHIND) + self._position(self._follower).encode()}
+
+    def _position(self, follower: Follower) -> Position:
+        position = follower.position
         if self._partial is not None:
             batch, anchor, frames = self._partial
             if left := self._inlet.held if self._frames > frames else batch.count - batch.seen:
                 position = position.before(anchor, batch.source, batch.last_seq - left + 1, batch.last_seq)
-        return {self._key: (_EXACT if exact else _BEHIND) + position.encode()}
+        return position
 
     def committed(self, notes: dict[str, bytes]) -> None:
         """Note that a position is on the disk."""

@@ -17,6 +17,7 @@ from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.durable.accounts import Accounts
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.options import ReadOptions
+from meshfold.mesh.durable.position import Position
 from meshfold.mesh.durable.source import Source
 from meshfold.mesh.runtime.runtime import Runtime
 
@@ -133,6 +134,17 @@ class DurableRead(Bridge):
             self._inlet.go_on()
         account.delivered, account.pending = account.delivered + count, 0
         self.rate.note(self._runtime.clock.mono_ns(), count, None)
+
+    def _position(self, follower: Follower) -> Position:
+        """The events that have entered the graph."""
+        return follower.position
+
+    def last_seq(self, producer: bytes, incarnation: bytes) -> int | None:
+        """The highest number of an incarnation that this reader has, also from an earlier run. None if it does not read."""
+        if self._follower is None or self._state != "ready":
+            return None
+        seen = self._position(self._follower).sources.get(self.route.addr.tag + producer + incarnation)
+        return 0 if seen is None else seen.last
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""

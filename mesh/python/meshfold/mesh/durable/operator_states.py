@@ -7,12 +7,15 @@ stay in every cut while it is not installed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from meshfold.core import Graph
 from meshfold.core.errors import StoreDamaged
 from meshfold.core.operators.checkpoint import dump_operators, load_operators
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.spec import Note
 
 __all__ = ("OperatorStates",)
 
@@ -26,12 +29,23 @@ class OperatorStates:
         self._graph = graph
         #: the states of each network; None while it runs
         self._networks: dict[str, dict[str, list[bytes]] | None] = {}
+        #: for each network that runs, its note, which is saved like an actor without a name
+        self._notes: dict[str, Note] = {}
+
+    def _states(self, meanwhile: Callable[[], object] = int) -> dict[str, list[bytes]]:
+        notes: dict[str, list[bytes]] = {}
+
+        def at_once() -> None:
+            notes.update({f"{network}/": [note.save()] for network, note in self._notes.items()})
+            meanwhile()
+
+        return dump_operators(self._graph, at_once) | notes
 
     def dump(self, meanwhile: Callable[[], object] = int) -> bytes:
         """Return all states as of one moment. Takes and raises what `dump_operators` does."""
         own: dict[str, list[bytes]] = {}
         networks = {network: dict(kept or {}) for network, kept in self._networks.items()}
-        for name, states in dump_operators(self._graph, meanwhile).items():
+        for name, states in self._states(meanwhile).items():
             network = name.partition("/")[0]
             if self._networks.get(network) is None:
                 networks.get(network, own)[name] = states
@@ -55,16 +69,20 @@ class OperatorStates:
         self._networks.update(networks)
         return load_operators(self._graph, own)
 
-    def attach(self, network: str, *, restore: bool) -> list[str]:
-        """Save the installed actors of a network from now on. Returns and raises as `load`.
+    def attach(self, network: str, note: Note, *, restore: bool) -> list[str]:
+        """Save the installed actors of a network and its note from now on. Returns and raises as `load`.
 
         :param restore: first give them the states that were kept
         """
-        missing = load_operators(self._graph, self._networks.get(network) or {}) if restore else []
-        self._networks[network] = None
+        kept = dict(self._networks.get(network) or {}) if restore else {}
+        for data in kept.pop(f"{network}/", ()):
+            note.load(data)
+        missing = load_operators(self._graph, kept)
+        self._networks[network], self._notes[network] = None, note
         return missing
 
     def detach(self, network: str) -> None:
         """Keep the present states of a network, because its actors are about to be removed."""
-        states = dump_operators(self._graph).items()
+        states = self._states().items()
+        self._notes.pop(network, None)
         self._networks[network] = {name: state for name, state in states if name.startswith(f"{network}/")}

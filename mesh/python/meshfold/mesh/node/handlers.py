@@ -6,6 +6,7 @@ Queries about the graph itself are in `graph_queries.py`. Each answer has only w
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import socket
@@ -75,8 +76,18 @@ class NodeHandlers:
             "refusals": self.refusals,
             "explain": self.explain,
             "audit": self.audit,
+            "durable_position": self.durable_position,
         }.items():
             responder.answers(command, handler)
+
+    async def durable_position(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """How far this node has read what the sender has stored on a route, and whether it finds nothing more."""
+        bridge = self._bridges.stored.get(str(args.get("route")))
+        with contextlib.suppress(ValueError):
+            if bridge is not None and self._may(sender, Action.OWN, bridge.route.addr):
+                seq = bridge.last_seq(sender.tag, bytes.fromhex(str(args.get("incarnation"))))
+                return {"seq": seq, "idle": bridge.counters["caught_up"]}
+        return {"seq": None, "idle": False}
 
     def _may(self, sender: Identity, action: Action, address: Address) -> bool:
         runtime = self._runtime

@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from meshfold.core import Route
 from meshfold.core.actors.streams.frames import FRAMES
 from meshfold.core.errors import WiringError
-from meshfold.core.model.policy import FlowPolicy
+from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.durable.window import ReaderWindow
 from meshfold.mesh.node.node import Node
 from meshfold.mesh.reply import Reply
 
 if TYPE_CHECKING:
     from meshfold.core import Graph
-    from meshfold.core.actors.spec import Crossing
+    from meshfold.core.actors.spec import Crossing, Note
 
 __all__ = ("NodePlacement",)
 
@@ -35,9 +36,11 @@ class NodePlacement:
 
     :param contract: of connections between nodes that are not lossy. With `effectively_once` the broker stores their events, and
         the node saves its positions, the states of the actors and their results in one transaction. With `at_most_once` nothing
-        is stored, and a slow reader holds the sender up. Lossy connections are always `at_most_once`
+        is stored. Lossy connections are always `at_most_once`
+    :param capacity: with `effectively_once`, an output waits while a reader lacks so many of its events, or 64 frames of byte
+        streams. They stay in memory meanwhile. Connections with `durable=True` do not wait for their reader
     :param keep: how long the broker keeps events, and `keep_bytes` how much of each output, as for `Node.share`
-    :raises WiringError: for another contract
+    :raises WiringError: for another contract, or a capacity below 1
     """
 
     def __init__(
@@ -45,6 +48,7 @@ class NodePlacement:
         node: Node,
         *,
         contract: Literal["effectively_once", "at_most_once"] = "effectively_once",
+        capacity: int = 4096,
         keep: str | None = None,
         keep_bytes: int | None = None,
     ) -> None:
@@ -54,6 +58,14 @@ class NodePlacement:
                 fix="use effectively_once or at_most_once",
                 item="contract",
             )
+        if type(capacity) is not int or capacity < 1:
+            raise WiringError(
+                f"a placement cannot have the capacity {capacity!r}", fix="use an int from 1", item="capacity"
+            )
+        self._capacity = capacity
+        #: the windows by route and reading node, and those that the network needs
+        self._windows: dict[tuple[Route[Any], str], ReaderWindow] = {}
+        self._limited: set[tuple[Route[Any], str]] = set()
         self._node, self._keep, self._keep_bytes = node, keep, keep_bytes
         self._durable = contract == "effectively_once"
         #: the open bridges by route, direction (True: it leaves) and whether it may lose events
@@ -80,6 +92,7 @@ class NodePlacement:
             raise WiringError(
                 f"the network is not in the graph of {self._node.name}", fix="pass node.graph", item="graph"
             )
+        waiting = _waiting(crossings)
         for crossing in crossings:
             for action in (Action.OWN,) if crossing.leaves else (Action.META_READ, Action.PAYLOAD_OPEN):
                 runtime.require(action, crossing.route)
@@ -89,6 +102,18 @@ class NodePlacement:
                     fix='leave out the store, or use contract="at_most_once"',
                     item="store",
                 )
+            if crossing.durable and not (self._durable or stored or crossing.leaves):
+                raise WiringError(
+                    f"a connection from {crossing.route.text} is durable",
+                    fix='give the network a store=, or use contract="effectively_once"',
+                    item="store",
+                )
+            if crossing.durable and self._durable and (crossing.route, crossing.reader) in waiting:
+                raise WiringError(
+                    f"{crossing.reader} reads {crossing.route.text} once for all its connections",
+                    fix="make all of them durable, or none",
+                    item="durable",
+                )
 
     def prepare(self, crossings: Sequence[Crossing]) -> None:
         """See `Placement.prepare`."""
@@ -96,6 +121,7 @@ class NodePlacement:
         self._wanted = list(
             dict.fromkeys((one.route, one.leaves, one.route not in lossless) for one in crossings)
         )
+        self._limited = _waiting([one for one in crossings if one.leaves and self._durable])
         routes = {r for r, _, _ in self._wanted}
         self._close(lambda r, leaves: not leaves or r in routes)
         new = [key for key in self._wanted if key[1] and key not in self._bridges]
@@ -103,17 +129,29 @@ class NodePlacement:
             self._bridges[key] = self._share(key[0], lossy=key[2])
         for key in new:
             self._bridges[key].ready(READY_S).result()
+        for r, reader in self._limited - self._windows.keys():
+            session, most = self._node.session, self._capacity
+            if r.schema.id == FRAMES.id:
+                most = min(most, CREDIT_CLASSES["bulk_payload"].envelopes)
+            self._windows[r, reader] = ReaderWindow(
+                session.runtime, session.requester, self._bridges[r, True, False], reader, most
+            )
 
     def save(self) -> None:
         """See `Placement.save`."""
         saves, self._saves = self._saves, False
         if saves and self._connected():
+            # A result that is saved as waiting must not be sent afterwards.
+            for window in self._windows.values():
+                self._wait(window.freeze())
             self._wait(self._node.session.durable.committer.detach(self._network))
 
-    def restore(self) -> None:
+    def restore(self, note: Note) -> None:
         """See `Placement.restore`."""
         if self._durable and not self._saves and not all(lossy for _, _, lossy in self._wanted):
-            self._wait(self._node.session.durable.committer.attach(self._network, restore=not self._ran))
+            self._wait(
+                self._node.session.durable.committer.attach(self._network, note, restore=not self._ran)
+            )
             self._saves = True
         self._ran = True
 
@@ -144,6 +182,12 @@ class NodePlacement:
         """Close some of the bridges that are no longer wanted. A node that has stopped has closed them itself."""
         if self._connected():
             self._require_outside()
+        for r, reader in self._windows.keys() - self._limited:
+            if now(r, True):
+                window = self._windows.pop((r, reader))
+                if self._connected():
+                    self._wait(window.freeze())
+                    window.close()
         gone = [
             self._bridges.pop(key) for key in list(self._bridges) if key not in self._wanted and now(*key[:2])
         ]
@@ -166,3 +210,8 @@ class NodePlacement:
                     fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",
                     item="placement",
                 )
+
+
+def _waiting(crossings: Sequence[Crossing]) -> set[tuple[Route[Any], str]]:
+    """Return the route and the reading node of the crossings whose sender waits for the reader."""
+    return {(one.route, one.reader) for one in crossings if one.reader and not one.lossy and not one.durable}

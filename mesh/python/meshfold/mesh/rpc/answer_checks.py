@@ -204,6 +204,11 @@ class _VoterState(TypedDict):
     trouble: str
 
 
+class _Position(TypedDict):
+    seq: int | None
+    idle: bool
+
+
 class _Page(TypedDict):
     rows: list[dict[str, Any]]
 
@@ -222,6 +227,7 @@ FORMS: Final[dict[str, Any]] = {
     "audit": _Audit,
     "refusals": _Refusals,
     "explain": _Explain,
+    "durable_position": _Position,
     "voter_state": _VoterState,
 }
 _OWNING: Final = (Action.OWN,)

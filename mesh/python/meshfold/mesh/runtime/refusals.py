@@ -31,6 +31,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "durable_prove",
         "durable_generation",
         "durable_acknowledge",
+        "durable_position",
         "durable_trim",
         "durable_chunk",
         "payload",

@@ -30,7 +30,13 @@ def crossings(topology: Topology, here: Container[str], streams: StreamPorts) ->
                 item=link.sink,
             )
         if (start in here) != (end in here):
-            yield Crossing(topology.route(link.source), start in here, link.lossy)
+            yield Crossing(
+                topology.route(link.source),
+                start in here,
+                link.lossy,
+                link.durable,
+                topology.members[end].spec.on,
+            )
     for output, readers in readers_of(topology):
         for reader in sorted(readers):
             if (actor_of(output) in here) != (actor_of(reader) in here):

@@ -21,6 +21,7 @@ from meshfold.core.actors.names import actor_of
 from meshfold.core.actors.report import NetworkEvent, Reports
 from meshfold.core.actors.runtime.backlog import Backlog
 from meshfold.core.actors.runtime.crossings import crossings
+from meshfold.core.actors.runtime.initial import InitialProgress
 from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
 from meshfold.core.actors.runtime.spool import Spool
 from meshfold.core.actors.runtime.store import Store
@@ -75,6 +76,7 @@ class Runtime:
         self._saved: dict[object, tuple[str, Saved]] = {}
         self._shared: dict[str, Any] = {}
         self._recovered = False
+        self._initial = InitialProgress(graph)
         #: the thread that starts or edits the network now
         self.changer: int | None = None
         #: whether a change could not be undone
@@ -132,7 +134,7 @@ class Runtime:
                 raise
             for entry in waiting:
                 self.backlog.add(*entry)
-            self._add_initial(initial, members, store)
+            self._add_initial(initial, topology, store)
             for actor in new:
                 if actor.step is not None and actor.name in repeated:
                     actor.step.control("repeated")
@@ -195,7 +197,12 @@ class Runtime:
             )
         network = self._host.network
         for link in topology.connections.values():
-            if link.durable and self.store is None and actor_of(link.sink) in members:
+            if (
+                link.durable
+                and self.store is None
+                and actor_of(link.sink) in members
+                and actor_of(link.source) in members
+            ):
                 raise WiringError(
                     f"the connection to {link.sink} is durable",
                     fix=f"give {network} a store=",
@@ -246,7 +253,7 @@ class Runtime:
 
         between_turns(self._graph, exchange)
         if placement is not None and members:
-            placement.restore()
+            placement.restore(self._initial)
         new = [self.actors[name] for name in coming]
         for actor in new:
             if actor.worker is not None:
@@ -326,7 +333,7 @@ class Runtime:
         flow = dataclasses.replace(
             given,
             backpressure=given.backpressure or "propagate",
-            async_boundary="queued" if link.queued else "inline",
+            async_boundary="queued" if link.queued and not link.durable else "inline",
         )
         self._edges[wire] = self._graph.connect(source, sink, flow=flow)
 
@@ -339,17 +346,22 @@ class Runtime:
     def _crossings(self, topology: Topology) -> list[Crossing]:
         return list(crossings(topology, self._here(topology), self._host.streams))
 
-    def _add_initial(
-        self, initial: list[tuple[str, bytes]], members: dict[str, Member], store: Store | None
-    ) -> None:
+    def _add_initial(self, initial: list[tuple[str, bytes]], topology: Topology, store: Store | None) -> None:
         by_port: dict[str, list[bytes]] = {}
         for port, data in initial:
             by_port.setdefault(port, []).append(data)
-        new = {port for port, values in by_port.items() if store is None or store.is_new(port, values)}
+        had = dict.fromkeys(by_port, 0)
+        for port, values in by_port.items():
+            if store is not None:
+                had[port] = 0 if store.is_new(port, values) else len(values)
+            elif self._placement is not None:
+                had[port] = self._initial.follow(port, topology.route(port), values)
         for port, data in initial:
-            if port in new:
+            if had[port]:
+                had[port] -= 1
+            else:
                 name, _, own = port.rpartition(".")
-                self.backlog.add((members[name].key, own), data)
+                self.backlog.add((topology.members[name].key, own), data)
 
     def _forget_removed(self) -> None:
         for name, saved in self._saved.values():

@@ -7,14 +7,14 @@ state. Ticks continue while a snapshot is written, so one write serves many. Onl
 from __future__ import annotations
 
 import functools
-import hashlib
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from meshfold._native import between_turns, is_closed
 from meshfold.core.actors.report import NetworkEvent, reason_of
+from meshfold.core.actors.runtime.initial import digest_of
 from meshfold.core.actors.runtime.installed import Host, InstalledActor, Saved
 from meshfold.core.actors.runtime.spool import Rows, Spool
 from meshfold.core.errors import MeshfoldError, StoreDamaged, WiringError
@@ -102,9 +102,9 @@ class Store:
             found.append(((members[name].key if name in members else None, own), data, int(entry.key[1])))
         return found
 
-    def is_new(self, port: str, values: Iterable[bytes]) -> bool:
+    def is_new(self, port: str, values: Sequence[bytes]) -> bool:
         """Note the initial events of an input. Return False if an earlier run had the same ones."""
-        digest = hashlib.sha256(msgspec.msgpack.encode([*values])).digest()
+        digest = digest_of(values)
         self._rows[self._keys.full_key(("initial", port))] = digest
         return self._keys.get(("initial", port)) != digest
 

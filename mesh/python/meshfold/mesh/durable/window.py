@@ -1,0 +1,135 @@
+"""`ReaderWindow`: backpressure from a reader of a stored route to its producer.
+
+The producer asks the reader how far it has come. So neither keeps a state that a restart or a lost message could spoil.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from meshfold._native import between_turns
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.flow.notes import RemoteReader
+from meshfold.core.model.policy import FlowPolicy
+from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("ReaderWindow",)
+
+#: Seconds between two looks at the window: while the reader keeps up with a busy producer, and otherwise.
+BUSY_S: Final = 0.005
+LOOK_S: Final = 0.05
+#: Seconds between two queries while the window has room, or the reader has not moved for so long.
+QUIET_S: Final = 1.0
+#: The timeout of a query, in seconds.
+ASK_S: Final = 2.0
+#: A full window lets one event through after so many seconds if the reader finds nothing to read. The others may have expired.
+PROBE_S: Final = 10.0
+
+
+class ReaderWindow:
+    """Makes producers of a route wait while `capacity` of its events have not entered the graph of a reader.
+
+    :param share: the bridge that stores the route
+    :param reader: the name of the reading node
+    """
+
+    def __init__(
+        self, runtime: Runtime, requester: Requester, share: Bridge, reader: str, capacity: int
+    ) -> None:
+        self._runtime, self._requester, self._share = runtime, requester, share
+        self._reader, self._capacity = reader, capacity
+        self._problem = f"window {share.route.address} {reader}"
+        self._job: asyncio.Task[None] | None = None
+        self._frozen = False
+        self._waits = 0
+        graph, flow = runtime.graph, FlowPolicy("propagate", overflow="block")
+        # The tap only holds the credit. It has the events after the number `_taken`.
+        self._tap, self._taken = between_turns(
+            graph,
+            lambda: (
+                graph.links.tap(share.route, capacity=capacity, flow=flow, own=True, on_ready=self._on_ready),
+                graph.flow.published(share.route),
+            ),
+        )
+        self._tap.tell_credit(self._credit)
+
+    def _credit(self) -> list[RemoteReader]:
+        most, used = self._capacity, self._tap.pending
+        return [
+            RemoteReader(self._reader, most, self._taken + most, used, max(most - used, 0), None, self._waits)
+        ]
+
+    def _on_ready(self) -> None:
+        # Called in the publisher's thread. A closed loop means that the node has stopped.
+        with contextlib.suppress(RuntimeError):
+            self._runtime.loop.call_soon_threadsafe(self._wake)
+
+    def _wake(self) -> None:
+        if not self._frozen and (self._job is None or self._job.done()):
+            self._job = self._runtime.loop.create_task(self._run())
+
+    async def _run(self) -> None:
+        """Return credit, until the reader has everything."""
+        now, pause = self._runtime.loop.time, BUSY_S
+        asked = moved = now()
+        while True:
+            await asyncio.sleep(pause)
+            if not self._tap.pending or self._share.state == "closed":
+                return
+            pause = min(2 * pause, LOOK_S)
+            urgent = 2 * self._tap.pending >= self._capacity and asked - moved < QUIET_S
+            if urgent or now() - asked >= QUIET_S:
+                seq, asked = await self._position(probe=now() - moved >= PROBE_S), now()
+                if seq > self._taken:
+                    self._release(seq)
+                    moved, pause = asked, BUSY_S
+
+    async def _position(self, *, probe: bool) -> int:
+        """Return the last event that no longer needs credit."""
+        runtime, route, answer = self._runtime, self._share.route, None
+        identity = runtime.directory.by_name(self._reader, runtime.book.policy.revoked)
+        query = {"route": route.address, "incarnation": runtime.graph.incarnation.hex()}
+        try:
+            if identity is not None:
+                answer = await self._requester.ask(identity, "durable_position", query, ASK_S)
+        except ConfigError:
+            # An earlier version does not know the query, and gives no backpressure.
+            answer = {"seq": self._taken + self._tap.pending, "idle": False}
+        except MeshfoldError:
+            answer = None
+        full = self._tap.pending >= self._capacity
+        if answer is None or answer["seq"] is None:
+            if full:
+                runtime.problems.report(self._problem, f"{route.text} waits until {self._reader} reads it")
+            return 0
+        runtime.problems.clear(self._problem)
+        lost = (
+            probe
+            and full
+            and answer["idle"]
+            and not (self._share.counters["unsent"] or self._share.counters["pending"])
+        )
+        return max(int(answer["seq"]), self._taken + bool(lost))
+
+    def _release(self, seq: int) -> None:
+        self._waits += self._tap.pending >= self._capacity
+        seq = min(seq, self._taken + self._tap.pending)
+        while self._taken < seq and (batch := self._tap.drain(seq - self._taken)) is not None:
+            self._taken = batch.last_seq
+
+    async def freeze(self) -> None:
+        """Return no more credit."""
+        self._frozen = True
+        await end_jobs([self._job] if self._job else [])
+        self._runtime.problems.clear(self._problem)
+
+    def close(self) -> None:
+        """Stop holding producers up. Call `freeze` first."""
+        # The events are stored, so they must not count as dropped.
+        self._release(self._taken + self._tap.pending)
+        self._tap.close()
