@@ -258,6 +258,18 @@ def test_r03_a_placed_network_continues_its_initial_events_where_it_stopped(node
         eventually(lambda: found == [(number, number) for number in range(21)], found)
 
 
+def test_r18_a_live_connection_does_not_begin_with_an_earlier_event(nodes: Nodes) -> None:
+    with closing(Placed(nodes, "live", chain(), "at_most_once")) as placed:
+        found = placed.results("b.out")
+        placed.nets[0].start()
+        placed.publish("a.in", 1)
+        placed.nets[0].close()
+        placed.start()
+        placed.publish("a.in", 2)
+        eventually(lambda: found)
+        assert found == [(2, 0)]
+
+
 def test_r45_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
     placement = NodePlacement(nodes[0])
     net = Network(nodes[0].graph, "foreign", placement=placement)

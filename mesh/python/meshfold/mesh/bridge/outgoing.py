@@ -79,6 +79,8 @@ class OutgoingBridge(Bridge):
         self._express = express
         #: whether nothing is sent before a live reader has asked for the retained values, because the route is also stored
         self.on_demand = False
+        #: whether a new reader first gets the values that the route retains
+        self.sends_retained = True
         self._write_server = write_server
         self._sent = sent
         self._sent_seq = 0

@@ -99,7 +99,7 @@ class RetainedServer:
         bridge.on_demand = False
         if query.action is Action.META_READ:
             bridge.metadata_requested()
-        page = self._page(sender, query, bridge, left)
+        page = self._page(sender, query, bridge, left) if bridge.sends_retained else _Page([], False, 0)
         schema = bridge.route.schema.id.hex()
         return {"schema": schema, "parts": page.parts, "next": bridge.next_seq, "more": page.more}, page.size
 

@@ -127,6 +127,8 @@ class NodePlacement:
         new = [key for key in self._wanted if key[1] and key not in self._bridges]
         for key in new:
             self._bridges[key] = self._share(key[0], lossy=key[2])
+            # A reader that starts again would process the last event a second time.
+            self._node.session.bridges.outgoing[key[0].address].sends_retained = False
         for key in new:
             self._bridges[key].ready(READY_S).result()
         for r, reader in self._limited - self._windows.keys():
