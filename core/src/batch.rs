@@ -7,6 +7,7 @@
 
 use crate::event::{Event, EventId, Extra, PARENT_RANGES_MAX, ParentRange, Tag};
 use crate::payload::Payload;
+use crate::rows::Events;
 use crate::taint;
 use std::sync::Arc;
 
@@ -49,44 +50,54 @@ pub fn encode(events: &[Arc<Event>]) -> (Vec<u8>, Vec<u8>) {
     (encode_meta(events), payload)
 }
 
+/// Return the number of events.
+pub fn count(parts: &[impl Events]) -> usize {
+    parts.iter().map(Events::count).sum()
+}
+
 /// Encode the metadata section.
-pub fn encode_meta(events: &[Arc<Event>]) -> Vec<u8> {
-    let mut meta = Vec::with_capacity(32 + events.len() * 24);
+pub fn encode_meta(parts: &[impl Events]) -> Vec<u8> {
+    let mut meta = Vec::with_capacity(32 + count(parts) * 24);
     meta.push(VERSION);
-    put(&mut meta, events.len() as u64);
-    put(&mut meta, events.first().map_or(0, |e| e.seq));
+    put(&mut meta, count(parts) as u64);
+    put(&mut meta, parts.first().map_or(0, Events::first_seq));
     let mut time = 0;
-    for event in events {
-        encode_event(&mut meta, event, time);
-        time = event.time;
+    for part in parts {
+        part.each(|event, _| {
+            encode_event(&mut meta, event, time);
+            time = event.time;
+        });
     }
     meta
 }
 
 /// Return the size of the payload section.
-pub fn payload_bytes(events: &[Arc<Event>]) -> usize {
-    let value = |event: &Arc<Event>| {
-        let payload = event.payload.as_ref();
-        payload.map_or(1, |bytes| shortest(bytes.len() as u64 + 1).1 + bytes.len())
-    };
-    1 + shortest(events.len() as u64).1 + events.iter().map(value).sum::<usize>()
+pub fn payload_bytes(parts: &[impl Events]) -> usize {
+    let mut size = 1 + shortest(count(parts) as u64).1;
+    for part in parts {
+        part.each(|_, value| {
+            size += value.map_or(1, |bytes| shortest(bytes.len() as u64 + 1).1 + bytes.len());
+        });
+    }
+    size
 }
 
 /// Write the payload section into a buffer of `payload_bytes` bytes.
-pub fn encode_payload(events: &[Arc<Event>], out: &mut [u8]) {
+pub fn encode_payload(parts: &[impl Events], out: &mut [u8]) {
     let mut at = 0;
     let mut copy = |bytes: &[u8]| {
         out[at..at + bytes.len()].copy_from_slice(bytes);
         at += bytes.len();
     };
     copy(&[VERSION]);
-    let (bytes, len) = shortest(events.len() as u64);
+    let (bytes, len) = shortest(count(parts) as u64);
     copy(&bytes[..len]);
-    for event in events {
-        let value = event.payload.as_deref();
-        let (bytes, len) = shortest(value.map_or(0, |value| value.len() as u64 + 1));
-        copy(&bytes[..len]);
-        copy(value.unwrap_or_default());
+    for part in parts {
+        part.each(|_, value| {
+            let (bytes, len) = shortest(value.map_or(0, |value| value.len() as u64 + 1));
+            copy(&bytes[..len]);
+            copy(value.unwrap_or_default());
+        });
     }
 }
 
@@ -398,6 +409,9 @@ fn shortest(mut value: u64) -> ([u8; 10], usize) {
 }
 
 fn put(out: &mut Vec<u8>, value: u64) {
+    if value < 128 {
+        return out.push(value as u8);
+    }
     let (bytes, len) = shortest(value);
     out.extend_from_slice(&bytes[..len]);
 }

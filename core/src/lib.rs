@@ -22,6 +22,7 @@ pub mod payload;
 #[rustfmt::skip]
 pub mod registry;
 pub mod ring;
+pub mod rows;
 pub mod taint;
 mod template;
 pub mod trace;

@@ -1,11 +1,13 @@
 //! The bounded queue of an edge, for taps, streams and queued observers.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::counters::Ledger;
 use crate::event::{Event, Tag};
 use crate::registry::{DropReason, Overflow};
+use crate::rows::{Events, Rows, Table};
 
 /// Maximum number of events beyond the capacity of a queue or mailbox.
 ///
@@ -13,6 +15,8 @@ use crate::registry::{DropReason, Overflow};
 /// cannot be refused once their cause was admitted. They are queued beyond the capacity, and no further event is
 /// admitted until the reader has caught up.
 pub const BEYOND_MAX: usize = 1 << 24;
+/// What an envelope counts for in the size of a batch.
+const ENVELOPE_BYTES: usize = 64;
 
 impl Overflow {
     /// Whether admitted events are never dropped. Producers wait or are refused instead.
@@ -24,7 +28,9 @@ impl Overflow {
 /// A queue with its counters.
 #[derive(Debug)]
 pub struct Ring {
-    queue: VecDeque<Arc<Event>>,
+    queue: VecDeque<Rows>,
+    /// Number of events in the queue.
+    len: usize,
     /// Number of waiting events that are older than the reader. They are first in the queue, are counted separately,
     /// use no capacity, and are never dropped.
     replays: usize,
@@ -41,6 +47,7 @@ impl Ring {
     pub fn new(capacity: usize, overflow: Overflow) -> Self {
         Self {
             queue: VecDeque::new(),
+            len: 0,
             replays: 0,
             capacity: capacity.max(1),
             overflow,
@@ -62,7 +69,8 @@ impl Ring {
             self.ledger.row(event.producer, event.incarnation).replayed += 1;
         }
         self.replays = events.len();
-        self.queue.extend(events);
+        self.len = events.len();
+        self.queue.extend(events.into_iter().map(Rows::One));
     }
 
     /// Offer an event. Returns true if the queue was empty, so that the reader must be woken.
@@ -76,93 +84,144 @@ impl Ring {
         let row = self.ledger.row(event.producer, event.incarnation);
         row.offered += 1;
         row.pending += 1;
-        if !full {
-            self.queue.push_back(event);
-            return was_empty;
-        }
-        match self.overflow {
-            Overflow::DropNewest | Overflow::Block | Overflow::Reject => {
-                row.drop_pending(DropReason::OverflowNewest, 1);
-            }
-            Overflow::DropOldest => {
-                let lost = self.queue.remove(self.replays);
-                self.queue.push_back(event);
-                self.drop(lost, DropReason::OverflowOldest);
-            }
-            Overflow::Latest => {
-                let lost = self.queue.pop_back();
-                self.queue.push_back(event);
-                self.drop(lost, DropReason::Coalesced);
+        if full {
+            match self.overflow {
+                Overflow::DropNewest | Overflow::Block | Overflow::Reject => {
+                    row.drop_pending(DropReason::OverflowNewest, 1);
+                    return false;
+                }
+                Overflow::DropOldest => {
+                    self.drop(self.replays, Iterator::next, DropReason::OverflowOldest)
+                }
+                Overflow::Latest => self.drop(
+                    self.queue.len() - 1,
+                    Range::next_back,
+                    DropReason::Coalesced,
+                ),
             }
         }
-        false
+        self.len += 1;
+        self.queue.push_back(Rows::One(event));
+        was_empty
     }
 
-    fn drop(&mut self, lost: Option<Arc<Event>>, reason: DropReason) {
-        if let Some(lost) = lost {
-            self.ledger
-                .row(lost.producer, lost.incarnation)
-                .drop_pending(reason, 1);
+    /// Offer all events of a table, with the same result as `push` for each.
+    pub(crate) fn push_table(&mut self, table: &Arc<Table>) -> bool {
+        let (first, count) = (&table.first, table.places.len());
+        if self.producer.is_some_and(|only| only != first.producer) {
+            return false;
         }
+        let was_empty = self.queue.is_empty();
+        // A table stays in memory until its last row is taken. So it is kept only if all rows fit.
+        if self.waiting() + count > self.capacity {
+            for row in 0..count {
+                self.push(Arc::new(table.event(row)));
+            }
+            return was_empty;
+        }
+        let row = self.ledger.row(first.producer, first.incarnation);
+        row.offered += count as u64;
+        row.pending += count as u64;
+        self.len += count;
+        self.queue.push_back(Rows::Many(table.clone(), 0..count));
+        was_empty
+    }
+
+    /// Drop one event at a position of the queue. `remove` chooses it if there are several.
+    fn drop(
+        &mut self,
+        at: usize,
+        remove: fn(&mut Range<usize>) -> Option<usize>,
+        reason: DropReason,
+    ) {
+        let lost = self.queue[at].common();
+        self.ledger
+            .row(lost.producer, lost.incarnation)
+            .drop_pending(reason, 1);
+        self.len -= 1;
+        if let Rows::Many(_, rows) = &mut self.queue[at]
+            && rows.len() > 1
+        {
+            remove(rows);
+        } else {
+            self.queue.remove(at);
+        }
+    }
+
+    /// Take the oldest rows, at most `max` of them, and count them as delivered.
+    fn take_rows(&mut self, max: usize) -> Option<Rows> {
+        let taken = match self.queue.front_mut().filter(|_| max > 0)? {
+            Rows::Many(table, rows) if rows.len() > max => {
+                rows.start += max;
+                Rows::Many(table.clone(), rows.start - max..rows.start)
+            }
+            _ => self.queue.pop_front()?,
+        };
+        self.len -= taken.count();
+        if self.replays > 0 {
+            self.replays -= 1;
+        } else {
+            let of = taken.common();
+            let row = self.ledger.row(of.producer, of.incarnation);
+            row.pending -= taken.count() as u64;
+            row.delivered += taken.count() as u64;
+        }
+        Some(taken)
     }
 
     /// Take up to `max` events and count them as delivered.
     pub fn take(&mut self, max: usize) -> Vec<Arc<Event>> {
-        let count = max.min(self.queue.len());
-        let taken: Vec<_> = self.queue.drain(..count).collect();
-        self.delivered(&taken);
+        let mut taken = Vec::with_capacity(max.min(self.len));
+        taken.extend(std::iter::from_fn(|| self.pop()).take(max));
         taken
     }
 
     /// Take the oldest event and count it as delivered.
     pub fn pop(&mut self) -> Option<Arc<Event>> {
-        let event = self.queue.pop_front()?;
-        self.delivered(std::slice::from_ref(&event));
-        Some(event)
+        Some(match self.take_rows(1)? {
+            Rows::One(event) => event,
+            Rows::Many(table, rows) => Arc::new(table.event(rows.start)),
+        })
     }
 
     /// Take the events for one batch: of one producer's incarnation, with consecutive numbers, at most `events` and
     /// `bytes`. A single event that is larger than `bytes` becomes a batch of its own.
-    pub fn take_batch(&mut self, events: usize, bytes: usize) -> Vec<Arc<Event>> {
-        let mut count = 0;
-        let mut size = 0;
-        for event in self.queue.iter().take(events) {
-            if count > 0 {
-                let last: &Event = &self.queue[count - 1];
-                let follows = last.producer == event.producer
-                    && last.incarnation == event.incarnation
-                    && last.seq + 1 == event.seq;
-                if !follows || size + weight(event) > bytes {
-                    break;
-                }
-            }
-            size += weight(event);
-            count += 1;
+    pub fn take_batch(&mut self, mut events: usize, bytes: usize) -> Vec<Rows> {
+        let (mut taken, mut total) = (Vec::new(), 0);
+        while let Some(next) = self.queue.front()
+            && taken.last().is_none_or(|last| follows(last, next))
+        {
+            let fits = |size: &Option<usize>| {
+                let first = total == 0;
+                total += ENVELOPE_BYTES + size.unwrap_or(0);
+                first || total <= bytes
+            };
+            let count = next.sizes().take(events).take_while(fits).count();
+            let Some(rows) = self.take_rows(count) else {
+                break;
+            };
+            events -= count;
+            taken.push(rows);
         }
-        self.take(count)
+        taken
     }
 
     /// Take events that fit into columns: of one producer's incarnation, with the same taints, and with payloads of the
     /// same size or none.
     pub fn take_columns(&mut self, max: usize) -> Vec<Arc<Event>> {
-        let of = |event: &Event| {
-            let size = event.payload.as_ref().map(|payload| payload.len());
-            (event.producer, event.incarnation, event.taints, size)
+        let shapes = || {
+            self.queue.iter().flat_map(|rows| {
+                let of = rows.common();
+                rows.sizes()
+                    .map(|size| (of.producer, of.incarnation, of.taints, size))
+            })
         };
-        let first = self.queue.front().map(|event| of(event));
-        let alike = self.queue.iter().take(max);
-        let count = alike.take_while(|event| Some(of(event)) == first).count();
+        let first = shapes().next();
+        let count = shapes()
+            .take(max)
+            .take_while(|shape| Some(*shape) == first)
+            .count();
         self.take(count)
-    }
-
-    fn delivered(&mut self, taken: &[Arc<Event>]) {
-        let replays = self.replays.min(taken.len());
-        self.replays -= replays;
-        for event in &taken[replays..] {
-            let row = self.ledger.row(event.producer, event.incarnation);
-            row.pending -= 1;
-            row.delivered += 1;
-        }
     }
 
     /// The number of waiting events up to which more are admitted.
@@ -177,12 +236,12 @@ impl Ring {
 
     /// The number of waiting events that use capacity.
     pub fn waiting(&self) -> usize {
-        self.queue.len() - self.replays
+        self.len - self.replays
     }
 
     /// The number of all waiting events.
     pub fn len(&self) -> usize {
-        self.queue.len()
+        self.len
     }
 
     /// Whether the queue is empty.
@@ -193,14 +252,17 @@ impl Ring {
     /// Drop all waiting events and count them as closed.
     pub fn close(&mut self) {
         let replays = std::mem::take(&mut self.replays);
-        for event in std::mem::take(&mut self.queue).into_iter().skip(replays) {
+        self.len = 0;
+        for rows in std::mem::take(&mut self.queue).into_iter().skip(replays) {
+            let of = rows.common();
             self.ledger
-                .row(event.producer, event.incarnation)
-                .drop_pending(DropReason::Closed, 1);
+                .row(of.producer, of.incarnation)
+                .drop_pending(DropReason::Closed, rows.count() as u64);
         }
     }
 }
 
-fn weight(event: &Event) -> usize {
-    64 + event.payload.as_ref().map_or(0, |payload| payload.len())
+fn follows(last: &Rows, next: &Rows) -> bool {
+    let source = |rows: &Rows| (rows.common().producer, rows.common().incarnation);
+    source(last) == source(next) && last.first_seq() + last.count() as u64 == next.first_seq()
 }

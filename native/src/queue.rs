@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use meshfold_core::batch;
 use meshfold_core::registry::TRUST_MIXED_SOURCES;
 use meshfold_core::ring::Ring;
+use meshfold_core::rows::{Events, Rows};
 use meshfold_core::trace::SpanRecord;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
@@ -13,6 +14,9 @@ use pyo3::types::PyBytes;
 use crate::event::{Event, taint_names};
 use crate::graph::GraphBase;
 use crate::rows::EdgeCounters;
+
+/// Larger batches are encoded without the interpreter lock. Getting it back from a busy thread takes up to 5 ms.
+const DETACH_BYTES: usize = 1 << 20;
 
 /// The reading end of an edge's queue.
 #[pyclass(frozen, module = "meshfold._native")]
@@ -178,29 +182,34 @@ impl Queue {
             graph.let_on(py)?;
         }
         let spans = if traced {
-            graph.bridge_spans(py, &taken)
+            graph.bridge_spans(py, taken.iter().map(Rows::common))
         } else {
             Vec::new()
         };
-        let (Some(first), Some(last)) = (taken.first(), taken.last()) else {
+        let Some(rows) = taken.first() else {
             return Ok(None);
         };
-        let (meta, size) = py.detach(|| (batch::encode_meta(&taken), batch::payload_bytes(&taken)));
-        let payload = PyBytes::new_with(py, size, |out| {
-            py.detach(|| batch::encode_payload(&taken, out));
+        let (first, count) = (rows.common(), batch::count(&taken));
+        let meta = batch::encode_meta(&taken);
+        let payload = PyBytes::new_with(py, batch::payload_bytes(&taken), |out| {
+            if out.len() > DETACH_BYTES {
+                py.detach(|| batch::encode_payload(&taken, out));
+            } else {
+                batch::encode_payload(&taken, out);
+            }
             Ok(())
         })?;
         Ok(Some(Batch {
-            count: taken.len(),
-            first_seq: first.seq,
-            last_seq: last.seq,
+            count,
+            first_seq: rows.first_seq(),
+            last_seq: rows.first_seq() + count as u64 - 1,
             producer: PyBytes::new(py, &first.producer).unbind(),
             incarnation: PyBytes::new(py, &first.incarnation).unbind(),
             meta: PyBytes::new(py, &meta).unbind(),
             payload: payload.unbind(),
             mixed_sources: taken
                 .iter()
-                .any(|event| event.taints & TRUST_MIXED_SOURCES != 0),
+                .any(|rows| rows.common().taints & TRUST_MIXED_SOURCES != 0),
             sampled: spans.len(),
             spans: Mutex::new(spans),
         }))

@@ -1,7 +1,5 @@
 //! Span records of sampled events, for the thread that exports them.
 
-use std::sync::Arc;
-
 use meshfold_core::event::{Event, EventId};
 use meshfold_core::trace::{SpanKind, SpanRecord};
 use pyo3::prelude::*;
@@ -160,9 +158,12 @@ fn row<'py>(graph: &Bound<'py, GraphBase>, r: &SpanRecord) -> PyResult<Bound<'py
 
 impl GraphBase {
     /// Start records for the sampled events of a batch that is about to be sent.
-    pub(crate) fn bridge_spans(&self, py: Python<'_>, events: &[Arc<Event>]) -> Vec<SpanRecord> {
+    pub(crate) fn bridge_spans<'a>(
+        &self,
+        py: Python<'_>,
+        events: impl Iterator<Item = &'a Event>,
+    ) -> Vec<SpanRecord> {
         let mut records: Vec<_> = events
-            .iter()
             .filter(|event| event.sampled)
             .map(|event| SpanRecord::of(SpanKind::Bridge, event, self.producer))
             .collect();

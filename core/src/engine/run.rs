@@ -1,8 +1,8 @@
 //! Runs: many events that are published at once and go through the graph as columns, in one turn.
 //!
 //! A run has the same results as single events: numbers, envelopes, lineage, taints, counters, retention, and the order
-//! of callbacks. `path.rs` decides when a run is possible. Event objects are created only for retention, queues and
-//! observers.
+//! of callbacks. `path.rs` decides when a run is possible. Event objects are created only for retention and
+//! for readers that take them one by one.
 
 use std::sync::Arc;
 

@@ -137,6 +137,9 @@ impl Engine {
                 _ => others.push(*id),
             }
         }
+        if self.queue_table(&others, &loads) {
+            others.clear();
+        }
         self.keep_loads(route, &loads, !others.is_empty(), |engine, made| {
             let last = others.pop();
             for id in others {
@@ -164,6 +167,24 @@ impl Engine {
                 loads: loads.unwrap_or_default(),
             });
         }
+    }
+
+    /// Put events into queues without creating them. Returns false, and does nothing, if they are needed one by one.
+    fn queue_table(&mut self, edges: &[u32], loads: &[Load]) -> bool {
+        let queues = !edges.is_empty() && edges.iter().all(|id| self.ring(*id).is_some());
+        let table = match loads {
+            [Load::Chunk(chunk, on)] if queues => chunk.table(on).map(Arc::new),
+            _ => None,
+        };
+        let Some(table) = table else {
+            return false;
+        };
+        for id in edges {
+            if self.ring(*id).is_some_and(|ring| ring.push_table(&table)) {
+                self.wakes.push_back(*id);
+            }
+        }
+        true
     }
 
     /// Retain events whose direct observers were already called, and count them.

@@ -10,6 +10,7 @@ use super::{Item, Lineage, Record};
 use crate::event::{self, Event, EventId, Extra, ParentRange, add_range, root_trace};
 use crate::payload::Payload;
 use crate::registry::LINEAGE_TRUNCATED;
+use crate::rows::Table;
 use crate::taint;
 use crate::value::{Codec, Value};
 
@@ -48,6 +49,11 @@ impl Packed {
     fn lies_on(&self, codec: Codec, route: usize) -> bool {
         let known = !matches!(codec, Codec::Json | Codec::Foreign);
         codec == self.codec && (known || route == self.route)
+    }
+
+    /// Whether the values fill at least half of the buffer, so that keeping it wastes little memory.
+    fn is_dense(&self) -> bool {
+        2 * self.places.iter().map(|place| place.1).sum::<usize>() >= self.buffer.capacity()
     }
 
     fn payload(&self, row: usize) -> Payload {
@@ -701,6 +707,40 @@ impl Chunk {
             payload: self.values.encoded(row, on.codec, on.index),
             extra: if nothing { None } else { said().held() },
         }
+    }
+
+    /// Return the events that the rows become on a route as a table. None if they differ in more than a table holds.
+    pub(crate) fn table(&self, on: &Landing) -> Option<Table> {
+        let roots =
+            on.operator.is_none() && self.trace.first == on.first && self.trace.steps.0.is_none();
+        if self.len < 2 || !roots || self.keys.is_some() || self.ingests.is_some() {
+            return None;
+        }
+        let (buffer, places) = match &self.values {
+            Column::Packed(packed) if packed.lies_on(on.codec, on.index) && packed.is_dense() => {
+                (packed.buffer.clone(), packed.places.clone())
+            }
+            // Their events share the payloads, which a table would copy.
+            Column::Values(_) => return None,
+            values => {
+                let (mut buffer, mut places) = (Vec::new(), Vec::with_capacity(self.len));
+                for row in 0..self.len {
+                    let payload = values.encoded(row, on.codec, on.index)?;
+                    places.push((buffer.len(), payload.len()));
+                    buffer.extend_from_slice(&payload);
+                }
+                (Arc::new(buffer), places)
+            }
+        };
+        Some(Table {
+            first: Event {
+                payload: None,
+                ..self.event(0, on)
+            },
+            times: self.times.clone(),
+            buffer,
+            places,
+        })
     }
 
     /// Convert the rows to the items that a reader of the route gets at this edge.
