@@ -6,6 +6,7 @@ later checks. Accepted input must be a valid one, or have the same meaning when 
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,8 +17,9 @@ from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.security import Capability, Grant, PolicyRecord, ReplayGuard, StartRecord, voters_hash
 from meshfold.security.capability import check_pattern
+from meshfold.security.channel_table import ChannelTable, open_reset
 from meshfold.security.compress import SECTION_BYTES_MAX, unpack
-from parties import CLUSTER, NOW_MS, SECRET, Mesh
+from parties import CLUSTER, NOW_MS, SECRET, Mesh, channel_sides
 
 __all__ = ("TARGETS", "Target", "Violation")
 
@@ -58,10 +60,12 @@ def _frame() -> Target:
         mesh.edge.seal().whole(),
         mesh.edge.seal(meta=b"m" * 2000, payload=b"p" * 2000, compress=True).whole(),
     ]
-    honest = set(seeds)
+    honest, before = set(seeds), mesh.edge.seal().whole()
 
     def run(data: bytes) -> str:
         opener, words = mesh.hub.opener, []
+        if not opener._predictions:
+            opener.open_events("d", SECRET, before)
         for form in ("d", "m"):
             state = opener.fingerprint()
             found = _refusal(lambda form=form: opener.open_events(form, SECRET, data))  # type: ignore[misc]
@@ -77,6 +81,32 @@ def _frame() -> Target:
         FrameKind.QUERY, mesh.hub.identity, b"q", hlc=NOW_MS << 16, policy_epoch=0, subject="q"
     )
     return Target("frame", (*seeds, box), run)
+
+
+def _channel() -> Target:
+    mesh, kind = Mesh(), FrameKind.WRITE
+    asker, answerer = channel_sides(mesh.channel())
+    request, seen = (asker.seal_request(kind, b"the request", "w", 0) for _ in range(2))
+    answerer.open_request(kind, seen, "w", 0)
+    answer, reset = (
+        answerer.seal_answer(b"the answer", request),
+        ChannelTable(0).reset(mesh.hub.keys, request, 9),
+    )
+
+    def run(data: bytes) -> str:
+        reader = copy.copy(answerer)
+        found = {
+            request: _refusal(lambda: reader.open_request(kind, data, "w", 1)),
+            answer: _refusal(lambda: asker.open_answer(data, request)),
+            reset: _refusal(lambda: open_reset(data, request, mesh.hub.keys.node_pub)),
+        }
+        if any((data == honest) == bool(refusal) for honest, refusal in found.items()):
+            raise Violation("a forged message was accepted, or an honest one refused")
+        if data != request and vars(reader) != vars(answerer):
+            raise Violation("a refused request changed the channel")
+        return " ".join(found.values())
+
+    return Target("channel", (request, seen, answer, reset), run)
 
 
 def _grant() -> Target:
@@ -197,6 +227,7 @@ def _records() -> Target:
 #: Built when asked for: each makes keys of its own.
 TARGETS: dict[str, Callable[[], Target]] = {
     "frame": _frame,
+    "channel": _channel,
     "grant": _grant,
     "key-packet": _key_packet,
     "pattern": _pattern,

@@ -29,11 +29,12 @@ from meshfold.security import (
     WrapRecord,
     voters_hash,
 )
+from meshfold.security.channel_table import ChannelTable
 from meshfold.security.epochs import Epochs
 from meshfold.security.grant import KeySigner
 from meshfold.security.join import JoinToken, new_body, seal_request
 from meshfold.security.seal import SIG_DOMAIN, signed_bytes
-from parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party
+from parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party, channel_sides
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
 Case = dict[str, Any]
@@ -579,7 +580,45 @@ def enrolment_cases() -> list[Case]:
     ]
 
 
+def channel_cases() -> list[Case]:
+    """Return requests, answers and resets of secure channels. `before` are the requests that were accepted earlier."""
+    mesh, kind, body = Mesh(), FrameKind.WRITE, {"body": b"the body".hex()}
+    aes, chacha = mesh.channel(1), mesh.channel(2)
+    asker, answerer = channel_sides(aes)
+    first, second, *_, last = (asker.seal_request(kind, b"the body", "w", 5) for _ in range(1025))
+    answer, reset = answerer.seal_answer(b"the body", first), ChannelTable(0).reset(mesh.hub.keys, first, 70)
+    asks: Case = aes | {"message": "request", "kind": kind, "subject": "w", "now_ms": 60_005, "before": []}
+    answers: Case = aes | {"message": "answer", "request": first.hex()}
+    resets = answers | {"message": "reset"}
+    return [
+        case("a request", first, body, **asks),
+        case(
+            "suite 2", channel_sides(chacha)[0].seal_request(kind, b"the body", "w", 5), body, **asks | chacha
+        ),
+        case("at the end of the window", second, body, **asks | {"before": [last.hex()]}),
+        case("below the window", first, "replay", **asks | {"before": [last.hex()]}),
+        case("twice", first, "replay", **asks | {"before": [first.hex(), second.hex()]}),
+        case("held back", first, "age", **asks | {"now_ms": 60_006}),
+        case("another subject", first, "tag", **asks | {"subject": "x"}),
+        case("another kind", first, "kind", **asks | {"kind": FrameKind.QUERY}),
+        case("cut in the header", first[:47], "short", **asks),
+        case("with the key for answers", answerer.seal_request(kind, b"", "w", 5), "tag", **asks),
+        *(
+            case(f"another {field} of the {side}", first, "tag", **asks | {side: aes[side] | {field: value}})
+            for side in ("asker", "answerer")
+            for field, value in (("incarnation", "00" * 8), ("node_pub", mesh.meta.keys.node_pub.hex()))
+        ),
+        case("an answer", answer, body, **answers),
+        case("the answer to another request", answer, "tag", **answers | {"request": second.hex()}),
+        case("a cut answer", answer[:9], "tag", **answers),
+        case("a reset", reset, {"unused_ms": 70}, **resets),
+        case("the reset of another request", reset, "sig", **resets | {"request": second.hex()}),
+        case("a reset by another node", ChannelTable(0).reset(mesh.meta.keys, first, 70), "sig", **resets),
+    ]
+
+
 MAKERS = {
+    "channels": channel_cases,
     "frames": frame_cases,
     "control": control_cases,
     "grants": grant_cases,
@@ -593,10 +632,10 @@ MAKERS = {
 
 
 def main() -> None:
-    """Write all files."""
+    """Write the files that the arguments name, or all."""
     FOLDER.mkdir(exist_ok=True)
-    for name, make in MAKERS.items():
-        cases = make()
+    for name in sys.argv[1:] or MAKERS:
+        cases = MAKERS[name]()
         lines = ",\n".join(json.dumps(one, sort_keys=False) for one in cases)
         (FOLDER / f"{name}.json").write_text(f'{{"format": "{name}", "cases": [\n{lines}\n]}}\n')
         sys.stdout.write(f"{name}: {len(cases)} cases\n")

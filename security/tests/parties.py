@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from meshfold.core import Address
 from meshfold.core.model.registry import Action
 from meshfold.security import (
@@ -20,9 +22,10 @@ from meshfold.security import (
     Opener,
     Raise,
     Sealer,
+    channel,
 )
 
-__all__ = ("CLUSTER", "LIFE_MS", "NOW_MS", "OTHER", "SECRET", "Mesh", "Party", "StillClock")
+__all__ = ("CLUSTER", "LIFE_MS", "NOW_MS", "OTHER", "SECRET", "Mesh", "Party", "StillClock", "channel_sides")
 
 NOW_MS = 1_800_000_000_000
 #: Identities and grants hold from so long before NOW_MS until so long after it.
@@ -90,6 +93,18 @@ class Party:
         return self.sealer.events(address, **(fields | changes))
 
 
+def channel_sides(of: dict[str, Any]) -> list[channel.Channel]:
+    """Return asker and answerer of the channel that `Mesh.channel` describes. It begins at 0 ms."""
+    shares, parties = [channel.KeyShare(0), channel.KeyShare(0)], list[channel.Party]()
+    for share, side in zip(shares, (of["asker"], of["answerer"]), strict=True):
+        share._private = X25519PrivateKey.from_private_bytes(bytes.fromhex(side["share_private"]))
+        share.public = share._private.public_key().public_bytes_raw()
+        parties.append(
+            channel.Party(bytes.fromhex(side["node_pub"]), bytes.fromhex(side["incarnation"]), share.public)
+        )
+    return [share.agree(bytes.fromhex(of["cluster"]), of["suite"], *parties) for share in shares]
+
+
 class Mesh:
     """An authority, a voter, and the grants of all nodes."""
 
@@ -129,6 +144,18 @@ class Mesh:
             hlc=self.clock.ms << 16,
             epochs=self.epochs,
         )
+
+    def channel(self, suite: int = 1) -> dict[str, Any]:
+        """Return what a channel from the edge to the hub is derived from, as in the test vectors."""
+        found: dict[str, Any] = {"cluster": CLUSTER.hex(), "suite": suite}
+        for side, party in (("asker", self.edge), ("answerer", self.hub)):
+            share = X25519PrivateKey.generate().private_bytes_raw()
+            found[side] = {
+                "node_pub": party.keys.node_pub.hex(),
+                "incarnation": os.urandom(8).hex(),
+                "share_private": share.hex(),
+            }
+        return found
 
     def rotate(self, path: tuple[str, ...], *, in_ms: int = 0) -> None:
         """Rotate the key of a node of the tree. The other nodes do not know about it until the test tells them."""

@@ -495,7 +495,48 @@ def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     return {"node_pub": body[:32].hex(), "wrap_pub": body[32:64].hex(), "login_pub": body[64:96].hex()}
 
 
+def channel_keys(case: dict[str, Any]) -> bytes:
+    sides = case["asker"], case["answerer"]
+    shares = [X25519PrivateKey.from_private_bytes(bytes.fromhex(side["share_private"])) for side in sides]
+    info = b"MC1 keys" + bytes([case["suite"]])
+    for side, share in zip(sides, shares, strict=True):
+        info += bytes.fromhex(side["node_pub"] + side["incarnation"]) + share.public_key().public_bytes_raw()
+    return HKDF(SHA256(), 80, bytes.fromhex(case["cluster"]), info).derive(
+        shares[0].exchange(shares[1].public_key())
+    )
+
+
+def channel(case: dict[str, Any]) -> dict[str, Any]:
+    raw, asked, keys = (
+        bytes.fromhex(case["input"]),
+        bytes.fromhex(case.get("request", ""))[:48],
+        channel_keys(case),
+    )
+
+    def body(key: bytes, start: int, bound: bytes) -> dict[str, Any]:
+        nonce = raw[start - 8 : start].rjust(12, b"\0")
+        try:
+            return {"body": SUITES[case["suite"]](key).decrypt(nonce, raw[start:], raw[:start] + bound).hex()}
+        except InvalidTag:
+            raise Refused("tag") from None
+
+    if case["message"] == "reset":
+        signed(bytes.fromhex(case["answerer"]["node_pub"]), b"MC1 reset", raw[:11] + asked, raw[11:])
+        return {"unused_ms": int.from_bytes(raw[3:11])}
+    if case["message"] == "answer":
+        return body(keys[32:64], 11, asked)
+    need(len(raw) >= 48, "short")
+    need(raw[3] == case["kind"], "kind")
+    counter, seen = int.from_bytes(raw[40:48]), {0, *(int(one[80:96], 16) for one in case["before"])}
+    need(counter not in seen and counter > max(seen) - 1024, "replay")
+    need(raw[24:40] == keys[64:], "tag")
+    found = body(keys[:32], 48, case["subject"].encode())
+    need(case["now_ms"] - int.from_bytes(raw[4:8]) <= 60_000, "age")
+    return found
+
+
 DECODERS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+    "channels": channel,
     "frames": frame,
     "control": control,
     "grants": grant,

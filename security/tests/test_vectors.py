@@ -25,9 +25,10 @@ from meshfold.security import (
     StartRecord,
     WrapRecord,
 )
+from meshfold.security.channel_table import open_reset
 from meshfold.security.epochs import DEPTH, Epochs
 from meshfold.security.join import JoinToken, open_request
-from parties import CLUSTER, NOW_MS, StillClock
+from parties import CLUSTER, NOW_MS, StillClock, channel_sides
 from second_decoder import DECODERS, Refused
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
@@ -187,7 +188,21 @@ def our_enrolment(case: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def our_channel(case: dict[str, Any]) -> dict[str, Any]:
+    """Open a request, an answer or a reset."""
+    data, request = bytes.fromhex(case["input"]), bytes.fromhex(case.get("request", ""))
+    if case["message"] == "reset":
+        return {"unused_ms": open_reset(data, request, bytes.fromhex(case["answerer"]["node_pub"]))}
+    asker, answerer = channel_sides(case)
+    if case["message"] == "answer":
+        return {"body": asker.open_answer(data, request).hex()}
+    requests = (*map(bytes.fromhex, case["before"]), data)
+    bodies = [answerer.open_request(case["kind"], one, case["subject"], case["now_ms"]) for one in requests]
+    return {"body": bodies[-1].hex()}
+
+
 OURS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
+    "channels": our_channel,
     "frames": our_frame,
     "control": our_control,
     "grants": our_grant,

@@ -101,7 +101,7 @@ def check_x25519_public(raw: bytes) -> None:
 
 
 @lru_cache(maxsize=4096)
-def _public(pub: bytes) -> VerifyingKey:
+def verifying_key(pub: bytes) -> VerifyingKey:
     """Return a checked public key. Cached, because many frames are signed with the same key."""
     check_ed25519_public(pub)
     return VerifyingKey(pub)
@@ -112,7 +112,7 @@ def verify(pub: bytes, domain: bytes, data: bytes, signature: bytes) -> None:
 
     :raises FrameRejected: with reason `sig` if the signature is not valid, and `key` if the public key is unusable
     """
-    if not _public(pub).holds(signature, domain + b"\0" + data):
+    if not verifying_key(pub).holds(signature, domain + b"\0" + data):
         raise FrameRejected("sig", f"the signature for {domain.decode()!r} is not valid")
 
 

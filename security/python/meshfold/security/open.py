@@ -10,7 +10,7 @@ import hashlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from meshfold._native import SectionKey
@@ -28,8 +28,9 @@ from meshfold.security.freshness import CLOCK_MS_MAX
 from meshfold.security.identity import Identity
 from meshfold.security.key_tree import wrap_suite
 from meshfold.security.keyring import Keyring
-from meshfold.security.keys import NodeKeys, verify
+from meshfold.security.keys import NodeKeys, verify, verifying_key
 from meshfold.security.policy_keeper import PolicyKeeper
+from meshfold.security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold.security.replay import ReplayGuard
 from meshfold.security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
 from meshfold.security.starts import StartBook
@@ -45,10 +46,13 @@ LIVES_EACH_MAX: Final = 16
 DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
 SUBKEYS_MAX: Final = 16_384
+PREDICTIONS_MAX: Final = 4096
+_SEALED: Final = Flags.ENC | Flags.SIG
+#: Returns key and commitment for a class, a route and its epochs.
+_KeyOf = Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]]
 
 
-@dataclass(frozen=True, slots=True)
-class Opened:
+class Opened(NamedTuple):
     """A batch from a valid frame. `payload` is None in the metadata-only form.
 
     `partial` is true for a valid chunk of a batch that is not complete yet; `meta` is then empty and `payload` is None.
@@ -100,6 +104,8 @@ class Opener(Guarded):
         self._clock = clock
         self._keeper = keeper
         self._ciphers: dict[tuple[object, ...], SectionKey] = {}
+        #: by route digest and sender
+        self._predictions: dict[bytes, Prediction] = {}
         self._rejected: Counter[str] = Counter()
         self._budgets = Budgets()
         #: (sender, incarnation) -> route digest -> (generation, counter) that the sender reported while it could own the route
@@ -182,7 +188,8 @@ class Opener(Guarded):
             missing: the refusal is not counted, and the same frame can be opened once the key has arrived
         """
         try:
-            return self._events(form, address, frame, allow_plain, allow_unsigned)
+            opened = self._predicted(address, frame) if form == "d" else None
+            return opened or self._events(form, address, frame, allow_plain, allow_unsigned)
         except FrameRejected as error:
             self._rejected[error.reason] += 1
             if error.fields.get("ended"):
@@ -231,7 +238,7 @@ class Opener(Guarded):
         secrecy: str,
         *,
         payloads: bool,
-        key_of: Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]] | None = None,
+        key_of: _KeyOf | None = None,
     ) -> Opened:
         """Open a frame of a durable route, of any age. Chunks are returned one by one.
 
@@ -337,7 +344,7 @@ class Opener(Guarded):
         frame: bytes,
         sender: Identity,
         sealed: tuple[bytes, bytes],
-        key_of: Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]],
+        key_of: _KeyOf,
     ) -> tuple[bytes, bytes | None]:
         """Decrypt and decompress both sections. The payload is None in the metadata-only form."""
         meta, rest = sealed
@@ -381,7 +388,60 @@ class Opener(Guarded):
             self._budgets.spend(decision, events=events, size_bytes=len(frame), now_ns=now_ns)
         opened = self._whole(self.chunks, address, header, sender, meta, payload)
         self.replay.commit(replay, header.frame_ctr, header.first_seq + header.n_events - 1)
+        if payload and len(frame) <= PREDICTED_BYTES_MAX and decision.allowed and not decision.limits:
+            self._predict(address, frame, opened, decision, replay)
         return opened
+
+    def _predict(
+        self, address: Address, frame: bytes, opened: Opened, decision: Decision, window: tuple[bytes, ...]
+    ) -> None:
+        """Expect more frames like one that was just accepted."""
+        header, sender, ring = opened.header, opened.sender, self._keyring
+        vector, _, until_ms = ring.epochs.span(address.tokens, header.hlc >> 16)
+        sealed = header.kind is FrameKind.EVENT and header.flags & _SEALED == _SEALED
+        if not sealed or vector != unpack_vector(header.key_epochs):
+            return
+        if len(self._predictions) >= PREDICTIONS_MAX:
+            self._predictions.clear()
+        self._predictions[address.digest + sender.tag] = Prediction(
+            header=header,
+            fixed=FIXED.unpack_from(frame),
+            sender=sender,
+            decision=decision,
+            revision=ring.revision,
+            until_ms=until_ms,
+            window=window,
+            public=verifying_key(sender.node_pub),
+            signed=SIG_DOMAIN + b"\0" + address.digest,
+            meta=self._section_key("m", address, header, sender, ring.key_at)[:2],
+            payload=self._section_key("d", address, header, sender, ring.key_at)[:2],
+        )
+
+    def _predicted(self, address: Address, frame: bytes) -> Opened | None:
+        """Open a frame that is as predicted, with the same result as `_events`. Return None for any other."""
+        tag = frame[16:24]
+        known = self._predictions.get(address.digest + tag)
+        if (
+            known is None
+            or known.revision != self._keyring.revision
+            or self._directory(tag) is not known.sender
+        ):
+            return None
+        wall_ms, mono_ms = self._now_ms()
+        header = known.match(frame, wall_ms)
+        if header is None:
+            return None
+        if self._access.decide(tag, Action.OWN, address) is known.decision:
+            self.starts.check(tag, header.incarnation, header.hlc, wall_ms, mono_ms)
+            if self._keeper is not None:
+                self._keeper.check_sender(header.policy_epoch, mono_ms)
+            self.replay.check(known.window, header.frame_ctr, header.first_seq)
+            if sections := known.open(header, frame):
+                self.replay.commit(known.window, header.frame_ctr, header.first_seq + header.n_events - 1)
+                return Opened(header, known.sender, *sections)
+        # Otherwise each forged frame would be verified twice.
+        del self._predictions[address.digest + tag]
+        return None
 
     @staticmethod
     def _check_flags(header: Header, plain_ok: bool, unsigned_ok: bool) -> None:
@@ -454,8 +514,19 @@ class Opener(Guarded):
         sender: Identity,
         sealed: bytes,
         ctr: int,
-        key_of: Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]],
+        key_of: _KeyOf,
     ) -> bytes:
+        cipher, bound, slot = self._section_key(key_class, address, header, sender, key_of)
+        opened = cipher.open(ctr, sealed, b"MF1" + key_class.encode() + raw + bound)
+        if opened is None:
+            raise FrameRejected("tag", f"the section {key_class} cannot be decrypted")
+        self._ciphers[slot] = cipher
+        return opened
+
+    def _section_key(
+        self, key_class: str, address: Address, header: Header, sender: Identity, key_of: _KeyOf
+    ) -> tuple[SectionKey, bytes, tuple[object, ...]]:
+        """Return the subkey of a section, its associated data after the header, and its place in the cache."""
         key, kc = key_of(key_class, address, unpack_vector(header.key_epochs))
         slot = (
             key_class,
@@ -481,12 +552,7 @@ class Opener(Guarded):
                     FrameKind.EVENT,
                 ),
             )
-        bound = section_aad(key_class, raw, address.digest, sender.node_pub, kc)
-        opened = cipher.open(ctr, sealed, bound)
-        if opened is None:
-            raise FrameRejected("tag", f"the section {key_class} cannot be decrypted")
-        self._ciphers[slot] = cipher
-        return opened
+        return cipher, section_aad(key_class, b"", address.digest, sender.node_pub, kc)[4:], slot
 
     def open_box(self, frame: bytes, subject: str, *, any_time: bool = False) -> OpenedControl:
         """Open a control frame that was encrypted for this node.
@@ -575,3 +641,4 @@ class Opener(Guarded):
     def erase(self) -> None:
         """Erase every subkey."""
         self._ciphers.clear()
+        self._predictions.clear()
