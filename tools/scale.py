@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import gc
 import importlib
 import json
 import os
@@ -118,6 +119,8 @@ def main() -> None:
             else:
                 sys.path.append(str(Path(__file__).parent.parent / "mesh" / "tests"))
                 simulate = importlib.import_module("idle_mesh").simulate
+                # The collector would examine all nodes, and its time would count for one of them.
+                gc.disable()
                 found = asyncio.run(simulate(mesh, args.nodes, args.seconds))
     sys.stdout.write(
         json.dumps({"nodes": args.nodes} | {key: round(one, 4) for key, one in found.items()}) + "\n"

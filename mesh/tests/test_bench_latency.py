@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from meshfold.mesh.bench import latency
+from meshfold.mesh.bench import latency, run_failover
 
 
 @pytest.mark.slow
@@ -18,3 +18,9 @@ def test_every_case_has_its_peer_and_the_outage_loses_nothing(
     (*cases, outage), _ = latency.run_latency(quick=True, peers=True)
     assert [one.ratio["nats-py"] > 0 for one in cases] == [True] * 3
     assert outage.value == 0
+
+
+@pytest.mark.slow
+def test_a_killed_leader_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
+    assert [one.value > 0 for one in run_failover(quick=True)] == [True, True]

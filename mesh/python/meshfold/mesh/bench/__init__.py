@@ -1,6 +1,7 @@
 """Benchmarks: every figure is a ratio to a plain-Python reference measured just before and after it in the same run."""
 
 from meshfold.mesh.bench.durable import DURABLE_FIGURES, durable_cases
+from meshfold.mesh.bench.failover import run_failover
 from meshfold.mesh.bench.growth import GROWTH_FIGURES
 from meshfold.mesh.bench.latency import run_latency
 from meshfold.mesh.bench.local import LOCAL_CASES
@@ -23,6 +24,7 @@ __all__ = (
     "durable_cases",
     "reference",
     "run_cases",
+    "run_failover",
     "run_figures",
     "run_latency",
     "with_peers",

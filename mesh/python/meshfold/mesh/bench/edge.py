@@ -32,7 +32,8 @@ def record(number: int) -> bytes:
     return text.encode().ljust(186)
 
 
-def _say(word: str) -> None:
+def say(word: str) -> None:
+    """Send a line to the benchmark."""
     sys.stdout.write(word + "\n")
     sys.stdout.flush()
 
@@ -42,13 +43,13 @@ def main() -> None:
     with Node.open("edge", context=sys.argv[1]) as node:
         bridge = node.share(records)
         bridge.ready().result(READY_S)
-        _say("ready")
+        say("ready")
         for line in sys.stdin:
             items = json.loads(line)["items"]
             made = [record(number) for number in range(items)]
-            _say("made")
+            say("made")
             for start in range(0, items, SLICE):
                 while bridge.counters["pending"] > WAITING_MAX:
                     time.sleep(PAUSE_S)
                 node.graph.publish_many(records, made[start : start + SLICE])
-            _say("published")
+            say("published")

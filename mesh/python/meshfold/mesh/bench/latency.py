@@ -149,9 +149,7 @@ async def _outage(mesh: LocalMesh, outage_s: float) -> Result:
         mesh.restart_server()
         count = await publishing
         lost = count - len(await collect(count))
-    return Result(
-        f"lost while the broker is away for {outage_s:g} s", "events", lost, lost, lost, {}, 1, wanted=0
-    )
+    return Result.at_most(f"lost while the broker is away for {outage_s:g} s", "events", [lost], 0)
 
 
 def run_latency(*, quick: bool = False, peers: bool = False) -> tuple[list[Result], list[str]]:

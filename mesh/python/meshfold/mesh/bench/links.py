@@ -12,6 +12,7 @@ import json
 import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -109,22 +110,29 @@ async def _zenoh(setup: Setup) -> AsyncGenerator[Link]:
     with zenoh.open(config) as session:
 
         def answer(query: Any) -> None:
-            query.reply("bench/ask", query.payload)
+            # The asker gets its answer when the query is closed.
+            with query:
+                query.reply("bench/ask", query.payload)
 
         def note(sample: Any) -> None:
             assert arrived is not None
             arrived(int(sample.payload.to_bytes()))
 
-        async def request() -> None:
-            answered = asyncio.Event()
-
-            def on_reply(reply: Any) -> None:
-                loop.call_soon_threadsafe(answered.set)
-
+        async def answered() -> bool:
+            replies, ended = list[Any](), asyncio.Event()
+            end = partial(loop.call_soon_threadsafe, ended.set)
             # By default each query would start a thread for its callback.
-            session.get("bench/ask", zenoh.handlers.Callback(on_reply, indirect=False), payload=b"0.5")
+            session.get(
+                "bench/ask", zenoh.handlers.Callback(replies.append, end, indirect=False), payload=b"0.5"
+            )
+            await ended.wait()
+            return bool(replies)
+
+        async def request() -> None:
             async with asyncio.timeout(WAIT_S):
-                await answered.wait()
+                # A query ends without an answer until the peers have found each other.
+                while not await answered():
+                    pass
 
         async def publish(at_ns: int) -> None:
             session.put("bench/event", b"%d" % at_ns)

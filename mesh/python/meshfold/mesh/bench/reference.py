@@ -71,6 +71,12 @@ class Result:
     peer: dict[str, float] = field(default_factory=dict[str, float])
     wanted: float | None = None
 
+    @classmethod
+    def at_most(cls, case: str, unit: str, values: list[float], wanted: float) -> Result:
+        """The result of a figure that should stay small."""
+        middle, low, high = (round(pick(values), 3) for pick in (statistics.median, min, max))
+        return cls(case, unit, middle, low, high, {}, len(values), wanted=wanted)
+
     def document(self) -> dict[str, Any]:
         """The result as JSON."""
         return asdict(self)
@@ -124,8 +130,5 @@ def run_figures(figures: Iterable[Figure], *, quick: bool = False, runs: int = 3
     results: list[Result] = []
     for figure in figures:
         values = [figure.run(quick) for _ in range(1 if quick else runs)]
-        middle, low, high = (round(pick(values), 3) for pick in (statistics.median, min, max))
-        results.append(
-            Result(figure.name, figure.unit, middle, low, high, {}, len(values), wanted=figure.wanted)
-        )
+        results.append(Result.at_most(figure.name, figure.unit, values, figure.wanted))
     return results

@@ -328,6 +328,7 @@ def bench(
         WIRE_CASES,
         durable_cases,
         run_cases,
+        run_failover,
         run_figures,
         run_latency,
         with_peers,
@@ -355,7 +356,7 @@ def bench(
         results += run_figures(ACTOR_FIGURES, quick=quick, runs=1)
     if what in ("mesh", "all"):
         latencies, absent = run_latency(quick=quick, peers=peers)
-        results, missing = results + latencies, missing + absent
+        results, missing = results + latencies + run_failover(quick=quick), missing + absent
     if what in ("durable", "all"):
         results += run_cases(durable_cases(peers=peers), quick=quick, runs=3)
         results += run_figures(DURABLE_FIGURES, quick=quick)
