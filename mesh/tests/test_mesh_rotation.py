@@ -114,6 +114,23 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
         assert len((await operator.query("key_ls", node="hub"))["epochs"]) >= 3
 
 
+async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.bridge.outgoing.REPORT_S", 0.0)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        await edge.share(FLOW).ready(WAIT_S)
+        await hub.read(FLOW).ready(WAIT_S)
+        runtime = edge.session.runtime
+        with monkeypatch.context() as late:
+            late.setattr(runtime.keyring, "install", lambda packet, voters: 0)
+            await operator.query("key_rotate", node="hub", route=">")
+            await until(lambda: any(runtime.keyring.epochs.vector(FLOW.addr.tokens, runtime.clock.now_ms())))
+            edge.graph.publish(FLOW, 1)
+            await until(lambda: "waits for keys" in str(runtime.problems.lines()))
+        await until(lambda: delivered(hub) == 1 and "waits for keys" not in str(runtime.problems.lines()))
+
+
 async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)

@@ -10,7 +10,6 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -41,8 +40,7 @@ __all__ = ("Inlet", "InletReceipt")
 HELD_BATCHES_MAX: Final = 64
 
 
-@dataclass(frozen=True, slots=True)
-class InletReceipt:
+class InletReceipt(NamedTuple):
     """The result of pushing a batch.
 
     `held` is the number of events that wait in the inlet for credit. The other counts do not include them yet.
@@ -110,7 +108,8 @@ class Inlet:
                     fix="push it again when `credit` is above 0",
                     route=self._route.text,
                 )
-            whole = (self._graph, self._route, meta, payload, producer, incarnation, tuple(map(str, taints)))
+            names = tuple(map(str, taints)) if taints else ()
+            whole = (self._graph, self._route, meta, payload, producer, incarnation, names)
             of = (producer, incarnation)
             if self._held:
                 # Queued behind the waiting batches, to keep the order of numbers.

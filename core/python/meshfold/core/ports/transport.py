@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Literal, NamedTuple, Protocol
 
 __all__ = ("Message", "MessageHandler", "Subscribed", "Transport", "TransportEvent")
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(NamedTuple):
     """A received message. Its content is not verified."""
 
     subject: str
     data: bytes
     reply: str = ""
-    headers: Mapping[str, str] = field(default_factory=dict[str, str])
+    headers: Mapping[str, str] = MappingProxyType({})
 
 
 #: Called in the transport's event loop, in the order of arrival for each subscription. It must not block. If it raises, the

@@ -208,13 +208,13 @@ class IncomingBridge(Bridge):
 
     def _push(self, opened: Opened, taints: Sequence[Taint]) -> None:
         """Push a batch of events into the graph."""
-        producer = Producer(opened.sender.tag, opened.header.incarnation)
+        header = opened.header
         try:
             taken = self.inlet.push(
                 opened.meta,
-                self._upcast(opened.header.schema_id, opened.payload),
-                producer=producer.tag,
-                incarnation=producer.incarnation,
+                self._upcast(header.schema_id, opened.payload),
+                producer=header.sender_tag,
+                incarnation=header.incarnation,
                 taints=(*self._taints, *taints),
             )
         except FrameRejected as error:
@@ -229,6 +229,7 @@ class IncomingBridge(Bridge):
             self._reject("limit", self.route.text)
         else:
             self._frames += 1
+            producer = Producer(header.sender_tag, header.incarnation)
             if taken.lost:
                 self._catch_up.lost(producer, taken.first_seq - taken.lost - 1)
             self._credit.received(*producer, len(opened.payload or b""))

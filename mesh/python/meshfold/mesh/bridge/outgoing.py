@@ -3,6 +3,9 @@
 The engine does the work for each event; this file runs once for each frame. A single event is sent at once. For 1 ms after
 a frame, while that is on its way, further events are collected, up to 512 KiB. Signing and verifying a frame costs 0.1 ms whatever
 its size, so larger frames are cheaper. `express` skips that wait.
+
+While the events of a route come one at a time, and are published in the node's event loop, each is sent before `publish` returns.
+Otherwise the publisher first finishes its step of the loop, so that a burst becomes one frame.
 """
 
 from __future__ import annotations
@@ -33,6 +36,9 @@ INLINE_BYTES_MAX = 900 * 1024
 BATCH_WINDOW_S = 0.001
 #: The same for a request route that no member reads. Its frames would only delay the next answers.
 UNREAD_WINDOW_S = 0.05
+#: Seconds between two attempts while keys or a confirmed policy are missing, and until that is reported as a problem.
+RETRY_S = 0.25
+REPORT_S = 5.0
 #: Frames that are sent before other work of the event loop gets its turn.
 FRAMES_AT_ONCE_MAX = 4
 #: Events that the tap holds while they cannot be sent. Beyond that the oldest are dropped, and counted.
@@ -87,7 +93,12 @@ class OutgoingBridge(Bridge):
         self._loop_thread = 0
         #: no frame is sent before this time of the event loop
         self._next_s = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
+        self._retry: asyncio.Handle | None = None
+        #: whether the last event came alone
+        self._alone = False
+        # A publisher that can wait for the tap must not also be its reader. On the write plane, the answer to a request comes first.
+        self._sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"
         #: whether events wait until the readers are back after an outage
         self._held = False
         self._repeated = 0
@@ -117,12 +128,23 @@ class OutgoingBridge(Bridge):
         self._start(self._run)
 
     def _on_ready(self) -> None:
-        self._progress_ns, self._checkpoint = self._clock.mono_ns(), None
-        # Called in the publisher's thread. A closed loop means that the node is closing.
-        if get_ident() == self._loop_thread and self._state == "ready":
+        """Called in the publisher's thread when the tap is no longer empty."""
+        in_loop = get_ident() == self._loop_thread and self._state == "ready"
+        if in_loop and self._alone and self._sends_in_publish and self._timer is None:
+            self._pump()
+            self._timer = self._timer or self._loop.call_soon(self._send_burst)
+        elif in_loop:
             self._loop.call_soon(self._pump)
         elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._pump)
+        self._progress_ns, self._checkpoint = self._clock.mono_ns(), None
+
+    def _send_burst(self) -> None:
+        """Send the events that followed one that seemed to be alone."""
+        self._timer = None
+        if self._tap.pending:
+            self._on_timer()
+            self._alone = False
 
     async def _run(self) -> None:
         self._loop_thread = get_ident()
@@ -131,6 +153,7 @@ class OutgoingBridge(Bridge):
             await self._write_server.start()
         if self._credit is not None:
             await self._credit.start(self._on_credit)
+        self._runtime.problems.clear(f"bridge {self.route.address}")
         self._become_ready()
         self._pump()
 
@@ -158,6 +181,21 @@ class OutgoingBridge(Bridge):
         self._timer, self._next_s = None, 0.0
         self._pump()
 
+    def _try_again(self) -> None:
+        """Send events that had to wait. A tap that is not empty does not report further ones."""
+        problems, subject = self._runtime.problems, f"waiting {self.route.address}"
+        self._retry = None
+        self._pump()
+        if self._waits_too_long():
+            problems.report(
+                subject, f"{self.route.text} is not sent: it waits for keys or policy from the voters"
+            )
+        else:
+            problems.clear(subject)
+
+    def _waits_too_long(self) -> bool:
+        return self._retry is not None and self._transport.connected and self.stalled_s() > REPORT_S
+
     def _pump(self) -> None:
         """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
         self._checkpoint = None
@@ -176,6 +214,9 @@ class OutgoingBridge(Bridge):
                     return
         except Exception as error:  # noqa: BLE001 - `ready` raises it
             self._fail(error)
+            self._runtime.problems.report(
+                f"bridge {self.route.address}", f"{self.route.text} is not sent any more: {error}"
+            )
         else:
             self._timer = self._loop.call_at(now_s, self._on_timer)
 
@@ -192,6 +233,8 @@ class OutgoingBridge(Bridge):
         """Send the next batch. Return False if there is none, or it may not be sent now."""
         stamp = self._clock.stamp()
         if not self._transport.connected or not self._may_send(self.route, stamp >> 16):
+            if self._retry is None and self._tap.pending:
+                self._retry = self._loop.call_later(RETRY_S, self._try_again)
             return False
         events, size = self._limits()
         self._limited = not (events and size)
@@ -200,12 +243,14 @@ class OutgoingBridge(Bridge):
             if self._limited and self._credit is not None and self._tap.pending:
                 self._credit.credit.note_wait()
             return False
+        self._alone = False
         if not self._first_seq:
             self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
         self._send(batch, stamp)
         self._sent_seq, self._next_seq, self._checkpoint = batch.last_seq, batch.last_seq + 1, None
         if self._credit is not None:
             self._credit.credit.sent(batch.last_seq, len(batch.payload))
+        self._alone = batch.count == 1
         return True
 
     def _limits(self) -> tuple[int, int]:

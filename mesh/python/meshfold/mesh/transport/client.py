@@ -29,6 +29,9 @@ READ_BYTES = 32 * 1024
 #: The chunks of the largest event, 64 MiB, fit between them.
 UNSENT_BYTES = 8 * 1024 * 1024
 UNSENT_BYTES_MAX = 10 * UNSENT_BYTES
+#: So many commands or bytes are collected at most. Then the recipient can begin with them while this node prepares the next.
+COLLECTED_MAX = 16
+COLLECTED_BYTES_MAX = 16 * 1024
 #: Seconds before the next address of a host name is tried, without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S = 0.25
 
@@ -135,20 +138,26 @@ class HardenedClient(Client):
         return True
 
     def _write(self, command: bytes) -> None:
-        """Write the first command of a step of the event loop at once, and the others together after the step."""
+        """Write the first command of a step of the event loop at once, and collect the others."""
         self._pending.append(command)
         self._pending_data_size += len(command)
         if not self._collecting:
-            self._write_pending()
             self._collecting = True
-            self._loop.call_soon(self._write_pending)
+            self._write_pending()
+            self._loop.call_soon(self._end_step)
+        elif len(self._pending) >= COLLECTED_MAX or self._pending_data_size >= COLLECTED_BYTES_MAX:
+            self._write_pending()
+
+    def _end_step(self) -> None:
+        self._write_pending()
+        self._collecting = False
 
     def _write_pending(self) -> None:
-        self._collecting = False
-        if self._pending and self._wire is not None:
+        # A signal handler that publishes can add a command meanwhile.
+        while self._pending and self._wire is not None:
+            pending, self._pending, self._pending_data_size = self._pending, [], 0
             if not self._wire.is_closing():
-                self._wire.write(b"".join(self._pending))
-            self._pending, self._pending_data_size = [], 0
+                self._wire.write(b"".join(pending))
 
     def unsent_bytes(self) -> int:
         """Bytes that wait for the socket."""

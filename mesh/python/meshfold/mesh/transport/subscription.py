@@ -121,19 +121,22 @@ class NatsSubscription:
     def _deliver(self, message: Message) -> None:
         if not self.open:
             return
+        try:
+            self._handler(message)
+        except Exception as error:  # noqa: BLE001 - one message must not end the subscription
+            self._report(error)
         self._counts["received"] += 1
         self._counts["bytes_received"] += len(message.data)
-        self._guarded(self._handler, message)
 
     def _call(self, call: Callable[[], None]) -> None:
-        if self.open:
-            self._guarded(call)
-
-    def _guarded(self, work: Callable[..., None], *arguments: Message) -> None:
         try:
-            work(*arguments)
-        except Exception as error:  # noqa: BLE001 - one message must not end the subscription
-            if type(error) not in self._logged:
-                self._logged.add(type(error))
-                _log.exception("handler of %s", self._subject)
-            self._emit("handler_error", f"{self._subject}: {type(error).__name__}: {error}")
+            if self.open:
+                call()
+        except Exception as error:  # noqa: BLE001 - as above
+            self._report(error)
+
+    def _report(self, error: Exception) -> None:
+        if type(error) not in self._logged:
+            self._logged.add(type(error))
+            _log.error("handler of %s", self._subject, exc_info=error)
+        self._emit("handler_error", f"{self._subject}: {type(error).__name__}: {error}")
