@@ -10,19 +10,22 @@ import json
 import os
 import resource
 import shutil
-import socket
+import signal
 import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 from meshfold.core import Schema, route
-from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable
+from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable, TransportTimeout
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Bridge, Node
+from meshfold.mesh.bench.cluster import clustered
+from meshfold.mesh.bench.takeover import takeover
+from meshfold.mesh.broker import server as embedded
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
-from meshfold.mesh.durable import Retention, outgoing, writer
+from meshfold.mesh.durable import Retention, entry_reader, outgoing, writer
 from meshfold.mesh.durable.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.store import keeper
@@ -450,35 +453,38 @@ async def test_other_servers_work_or_say_what_is_missing(
 async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
-    with contextlib.ExitStack() as stack:
-        ports = [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)
-        ]
-    routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports)
-    servers = {
-        f"s{port}": PlainServer(
-            tmp_path / str(port),
-            f'server_name: s{port}\nmax_control_line: 65536\njetstream {{ store_dir: "{tmp_path}/{port}" }}\n'
-            f'cluster {{ name: c, listen: "127.0.0.1:{port}", routes: [{routes}] }}',
-        )
-        for port in ports
-    }
-    try:
-        mesh.announce(",".join([f"nats://127.0.0.1:{await one.port()}" for one in servers.values()]))
+    with clustered(mesh) as servers:
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
             seen, shared = collect(hub), edge.share(COUNTS, contract="at_least_once")
             hub.read(COUNTS, name="live")
             await store(edge, shared, range(10))
             info = await api(hub, "INFO")
             assert info["config"]["num_replicas"] == 3
-            servers[info["cluster"]["leader"]].process.kill()
+            os.killpg(servers[info["cluster"]["leader"]].pid, signal.SIGKILL)
             await store(edge, shared, range(10, 20))
             await confirmed(shared)
             await shared.reached("stored", WAIT_S)
             assert values(seen) == list(range(20))
-    finally:
-        for server in servers.values():
-            server.stop()
+            assert values(await read_all(mesh)) == list(range(20))
+            await stores_a_payload(edge, hub, tmp_path)
+
+
+async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
+    (folder / "file").write_bytes(b"scan")
+    owner.share(BLOBS, contract="at_least_once")
+    event = owner.graph.payloads.publish_file(BLOBS, folder / "file")
+    await owner.store_payload(event, WAIT_S)
+    owner.graph.payloads.evict(event)
+    assert (await reader.graph.payloads.aopen(event)).value == b"scan"
+
+
+@pytest.mark.slow
+def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The benchmark raises if an output is missing or wrong."""
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
+    takeover(0, True, cluster=True)
 
 
 @pytest.mark.slow
@@ -541,3 +547,113 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
         shared = edge.share(COUNTS, contract="at_least_once")
         await asking.wait()
         await shared.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("damage", ["flipped bit", "truncated", "deleted stream"])
+async def test_a_damaged_store_is_noticed_and_refilled(mesh: LocalMesh, damage: str) -> None:
+    def spoil(folder: Path) -> None:
+        (block,) = folder.rglob("*.blk")
+        data = bytearray(block.read_bytes())
+        data[len(data) // 2] ^= 1
+        block.write_bytes(data if damage == "flipped bit" else data[: len(data) // 2])
+
+    blobs = [os.urandom(20_000) for _ in range(3)]
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = edge.share(BLOBS, contract="at_least_once")
+        for blob in blobs:
+            await store(edge, shared, [blob])
+        await confirmed(shared)
+        if damage == "deleted stream":
+            await api(hub, "DELETE")
+        else:
+            restart_server(mesh, spoil)
+        seen = collect(hub, BLOBS)
+        hub.read(BLOBS, since="first")
+        await eventually(lambda: len(seen) >= 3 and shared.counters["refilled"])
+        assert sorted(values(seen)) == sorted(blobs)
+
+
+async def test_a_reader_whose_queue_overflows_loses_nothing(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        for number in range(6):
+            await store(edge, shared, [number])
+        monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
+        async with hub.session.durable.log.follow([COUNTS]) as follower, asyncio.timeout(WAIT_S):
+            await follower.entries.open()
+            await eventually(lambda: vars(follower.entries)["_consumer"].broken)
+            assert [(await follower.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.slow
+async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mesh: LocalMesh) -> None:
+    assert mesh.server is not None
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, [1])
+        await shared.close()
+        pid = mesh.server.pid
+
+        async def kill(reply: str) -> None:
+            os.killpg(pid, signal.SIGKILL)
+
+        with pytest.raises(TransportTimeout):
+            await asyncio.wait_for(hub.session.durable.log.jetstream.receive(kill, "", 3600), WAIT_S)
+        mesh.restart_server()
+        await eventually(lambda: hub.transport.connected)
+        seen = collect(hub)
+        hub.read(COUNTS, since="first")
+        await eventually(lambda: values(seen) == [1])
+
+
+async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared, publish = (
+            await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S),
+            edge.transport.publish,
+        )
+        refusals = [b'{"error":{"code":429,"err_code":10167,"description":"too many requests"}}']
+
+        async def busy(subject: str, data: bytes, **options: Any) -> None:
+            if refusals and LABEL_HEADER in (options.get("headers") or ()):
+                await hub.transport.publish(options["reply"], refusals.pop())
+            else:
+                await publish(subject, data, **options)
+
+        monkeypatch.setattr(edge.transport, "publish", busy)
+        await store(edge, shared, [1])
+        assert not refusals and values(await read_all(mesh)) == [1]
+
+
+@pytest.mark.slow
+async def test_doctor_finds_a_server_that_is_not_strict(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = embedded.jetstream_config
+    monkeypatch.setattr(
+        embedded, "jetstream_config", lambda folder: config(folder).replace(" }", ", strict: false }")
+    )
+    mesh.restart_server()
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        assert "strict: false" in judge_store(hub.transport.server, await inspect_store(hub))[1]
+
+
+@pytest.mark.slow
+async def test_a_stream_of_the_previous_version_learns_to_store_payloads(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            await edge.share(BLOBS, contract="at_least_once").ready(WAIT_S)
+        config = (await api(hub, "INFO"))["config"]
+        assert "error" not in await api(hub, "UPDATE", **config | {"subjects": config["subjects"][:2]})
+    # The index of a file above 8 GiB has several parts.
+    monkeypatch.setattr("meshfold.mesh.durable.payloads.CHUNK_BYTES", 20)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await stores_a_payload(edge, hub, tmp_path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
+import time
 
 import pytest
 from meshfold.core import MailboxDescriptor, Schema, route
@@ -50,6 +51,26 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
         assert done[-1].parents == [slow.id] and done[-1].trace == slow.event.trace
         (group,) = (await second.snapshot(WAIT_S)).groups
         assert (group.acks, group.redeliveries) == (20, 0)
+
+
+async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        shared = hub.share(JOBS, contract="at_least_once")
+        for number, qos in enumerate(QOS):
+            hub.graph.publish(JOBS, number, qos=qos)
+        await shared.reached("durable", WAIT_S)
+        rules = MailboxDescriptor(8, "mpmc_unique", "priority_stable", backoff=0.2)
+        async with a.queue("ranked", JOBS, rules, lease=LEASE_S).consumer() as consumer:
+            urgent = await consumer.areceive()
+            await urgent.ack()
+            other, began = await consumer.areceive(), time.monotonic()
+            other.nack()
+            again = await consumer.areceive()
+            assert (urgent.value, again.id, again.attempt) == (1, other.id, 2)
+            assert time.monotonic() - began >= 0.2
+        assert b'meshfold_outbox_unsent_batches{node="hub",route="hub/in/jobs"} 0' in render(
+            [hub.session.metrics.document()]
+        )
 
 
 async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:

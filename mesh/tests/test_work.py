@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 from meshfold.consensus import Lease
-from meshfold.core import Graph, JoinInput, Schema, field, route, value
-from meshfold.core.errors import GrantDenied, QueueFull, TooLarge, WiringError
+from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
+from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.term import Term
-from storing import eventually, read_all, restart_server, values
+from meshfold.security import Capability
+from storing import eventually, grant, read_all, restart_server, values
 from voting import NAMES
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
@@ -366,3 +367,30 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         for node, r in ((hub, NUMBERS), (a, TOTALS)):
             (outbox,) = node.session.metrics.document()["outboxes"]
             assert outbox["route"] == r.text and 0 < outbox["outbox_bytes"] < outbox["outbox_limit_bytes"]
+
+
+@pytest.mark.slow
+async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revoked(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def full(*args: object) -> None:
+        raise StoreUnavailable("the disk is full", path="", because="full")
+
+    mesh.grant("a", Capability(Action.OWN, "state.internal.work.>"))
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
+        owning = await grant(mesh, operator, "a", Action.OWN, TOTALS)
+        async with mesh.node("a") as a:
+            hub.share(NUMBERS, contract="at_least_once")
+            first, second = [
+                await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
+            ]
+            monkeypatch.setattr(a.session.durable.committer.store, "write", full)
+            totals = collect(hub, TOTALS)
+            hub.graph.publish(NUMBERS, 1)
+            await eventually(lambda: totals and "disk is full" in str(a.session.runtime.problems.lines()))
+            await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+            hub.graph.publish(NUMBERS, 2)
+            await eventually(lambda: second.running and not first.running)
+            hub.graph.publish(NUMBERS, 3)
+            await eventually(lambda: totals[-1].value == 6)
+            assert values(totals) == [1, 3, 6]

@@ -1,6 +1,6 @@
 """Durable routes over a real nats-server and real files, beside nats-py on a server with the same settings.
 
-The producer, the voter and the reader are nodes of this process. The records are random, so nothing is compressed.
+The producer and the reader are nodes of this process, and the voter has its own. The records are random, so nothing is compressed.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import asyncio
 import base64
 import contextlib
 import os
+import sys
 import tempfile
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
@@ -41,12 +42,34 @@ PEER_DIVISOR: Final = 50
 PEER_IN_FLIGHT: Final = 256
 #: While a reader catches up, 2,000 events a second are published.
 LIVE_EVENTS, LIVE_PAUSE_S = 20, 0.01
+_VOTER: Final = """
+import pathlib, sys
+from meshfold.mesh import Node
+with Node.open("hub", context=pathlib.Path(sys.argv[1])):
+    print(flush=True)
+    sys.stdin.readline()
+"""
+
+
+@contextlib.asynccontextmanager
+async def _voter(mesh: LocalMesh) -> AsyncGenerator[None]:
+    assert mesh.context is not None
+    pipe = asyncio.subprocess.PIPE
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", _VOTER, mesh.context.path, stdin=pipe, stdout=pipe
+    )
+    try:
+        assert child.stdout is not None
+        await child.stdout.readline()
+        yield
+    finally:
+        await child.communicate(b"\n")
 
 
 @contextlib.asynccontextmanager
 async def _producer() -> AsyncGenerator[tuple[LocalMesh, Node, Bridge]]:
     with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh:
-        async with mesh.node("hub"), mesh.node("edge") as edge:
+        async with _voter(mesh), mesh.node("edge") as edge:
             yield mesh, edge, await edge.share(RECORDS, contract="at_least_once").ready(WAIT_S)
 
 

@@ -6,18 +6,22 @@ They share one file, so that one transaction can change them all.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sqlite3
+import threading
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from queue import SimpleQueue
+from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
 
 __all__ = ("LocalStore", "Row", "Totals")
 
 T = TypeVar("T")
+_Work = Callable[[sqlite3.Connection], object]
 
+#: The log is short, so that it is soon overwritten. That is faster to sync than appending.
 _SETUP: Final = """
 PRAGMA page_size = 16384;
 PRAGMA locking_mode = EXCLUSIVE;
@@ -25,6 +29,7 @@ PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
 PRAGMA fullfsync = ON;
 PRAGMA secure_delete = OFF;
+PRAGMA wal_autocheckpoint = 128;
 PRAGMA journal_size_limit = 33554432;
 CREATE TABLE IF NOT EXISTS outbox (route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number));
 CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
@@ -59,11 +64,38 @@ class LocalStore:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._thread = ThreadPoolExecutor(1, "meshfold-outbox")
+        # Not an executor: its locks and second future take as long as a fast disk.
+        self._calls: SimpleQueue[tuple[asyncio.Future[Any], _Work | None]] = SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._closed = False
         self._db: sqlite3.Connection | None = None
 
     def _call(self, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
-        return asyncio.get_running_loop().run_in_executor(self._thread, self._run, work)
+        if self._closed:
+            raise StoreUnavailable(f"{self._path} is closed", path=str(self._path), because="closed")
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
+            self._thread.start()
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._calls.put((done, work))
+        return done
+
+    def _serve(self) -> None:
+        """Run the calls up to the one that closes the file."""
+        while True:
+            done, work = self._calls.get()
+            result, failure = None, None
+            try:
+                if work is None:
+                    self._disconnect()
+                else:
+                    result = self._run(work)
+            except Exception as error:  # noqa: BLE001 - the caller raises it
+                failure = error
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                done.get_loop().call_soon_threadsafe(_settle, done, result, failure)
+            if work is None:
+                return
 
     def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
         try:
@@ -162,6 +194,19 @@ class LocalStore:
         return await self._call(work)
 
     async def close(self) -> None:
-        """Close the file after the calls that wait."""
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._disconnect)
-        self._thread.shutdown()
+        """Close the file after the calls that wait. Idempotent."""
+        was_closed, self._closed = self._closed, True
+        if self._thread is not None and not was_closed:
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._calls.put((done, None))
+            await done
+            self._thread.join()
+
+
+def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:
+    if done.cancelled():
+        return
+    if failure is None:
+        done.set_result(result)
+    else:
+        done.set_exception(failure)

@@ -60,7 +60,7 @@ class Outbox:
         self._recent: deque[Row] = deque()
         self._recent_bytes = 0
         self._saved = b""
-        self._changed = asyncio.Event()
+        self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
 
     async def open(self) -> None:
         """Continue where the last run stopped."""
@@ -103,14 +103,20 @@ class Outbox:
         return self.size_bytes >= self.limit_bytes
 
     def notify(self) -> None:
-        """Let `until` check again."""
-        self._changed.set()
-        self._changed.clear()
+        """Wake those calls of `until` whose conditions are true."""
+        for woken, condition in self._waiting.items():
+            if not woken.done() and condition():
+                woken.set_result(None)
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Return when a condition is true."""
+        """Return when a condition is true. It must not raise, or change anything."""
         while not condition():
-            await self._changed.wait()
+            woken = asyncio.get_running_loop().create_future()
+            self._waiting[woken] = condition
+            try:
+                await woken
+            finally:
+                del self._waiting[woken]
 
     def add(self, frames: list[bytes], events: int, at_ms: int) -> Row:
         """Number a batch. The caller writes the row, and then sets `written`."""

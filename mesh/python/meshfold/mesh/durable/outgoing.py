@@ -179,16 +179,18 @@ class DurableShare(Bridge):
         return self._wait(level, seq if seq > self._before_seq else 0, timeout_s)
 
     async def _wait(self, level: Level, seq: int, timeout_s: float | None) -> None:
-        outbox = self.outbox
+        outbox, sending = self.outbox, level != "queued"
         try:
             async with asyncio.timeout(timeout_s):
                 await self._until(
-                    lambda: self._sealed_seq >= seq and outbox.is_open, sending=level != "queued"
+                    lambda: (self._sealed_seq >= seq and outbox.is_open) or self._lost(), sending=sending
                 )
+                self._report_lost()
                 last = outbox.last
-                await self._until(lambda: outbox.written >= last, sending=False)
-                if level != "queued":
-                    await self._until(lambda: outbox.sent >= last, sending=True)
+                await self._until(
+                    lambda: outbox.written >= last and (outbox.sent >= last or not sending), sending=sending
+                )
+                if sending:
                     await self._check_token()
                     await self._until(lambda: self._acknowledged.get(level, seq) >= seq, sending=False)
         except TimeoutError:
@@ -206,24 +208,27 @@ class DurableShare(Bridge):
             return self._sender.error or "the broker has not acknowledged them"
         return "no link to another site has them" if level == "replicated" else "no named reader has them"
 
-    async def _until(self, condition: Callable[[], bool], *, sending: bool) -> None:
-        def check() -> bool:
-            lost = self._too_large + sum(self._counted().dropped.values()) - self._reported
-            if lost:
-                self._reported += lost
-                what = f"{lost} events of {self.route.text} were dropped before they were stored"
-                raise QueueFull(
-                    what, fix="`counters` has the reasons", route=self.route.text, capacity=TAP_EVENTS_MAX
-                )
-            if condition():
-                return True
-            if self._state == "closed":
-                raise WiringError(f"the bridge of {self.route.text} is closed", item=self.route.text)
-            if error := self._committer.error or (self.writer.refusal if sending else None):
-                raise error.with_traceback(None)
-            return False
+    def _lost(self) -> int:
+        return self._too_large + sum(self._counted().dropped.values()) - self._reported
 
-        await self.outbox.until(check)
+    def _report_lost(self) -> None:
+        if lost := self._lost():
+            self._reported += lost
+            what = f"{lost} events of {self.route.text} were dropped before they were stored"
+            raise QueueFull(
+                what, fix="`counters` has the reasons", route=self.route.text, capacity=TAP_EVENTS_MAX
+            )
+
+    async def _until(self, condition: Callable[[], object], *, sending: bool) -> None:
+        if not condition():
+            await self.outbox.until(lambda: condition() or self._error(sending))
+            if not condition() and (error := self._error(sending)):
+                raise error.with_traceback(None)
+
+    def _error(self, sending: bool) -> MeshfoldError | None:
+        if self._state == "closed":
+            return WiringError(f"the bridge of {self.route.text} is closed", item=self.route.text)
+        return self._committer.error or (self.writer.refusal if sending else None)
 
     def _counted(self) -> EdgeCounters:
         return self._final or self._tap.counters()

@@ -154,7 +154,8 @@ class Runtime:
     async def wait_for_login(self) -> None:
         """Return when the broker allows what was granted last, or after `LOGIN_S`. Before that it drops what we publish."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.login_current.wait(), LOGIN_S)
+            async with asyncio.timeout(LOGIN_S):
+                await self.login_current.wait()
 
     def add_grants(self, holder: Identity, grants: Iterable[bytes]) -> None:
         """Add the grants that another node shows. Invalid ones are rejected, and counted."""
