@@ -28,7 +28,7 @@ from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.durable import Retention, entry_reader, outgoing, writer
 from meshfold.mesh.durable.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.voter.store import keeper
+from meshfold.mesh.voter.store import keeper, scrubber
 from storing import (
     BLOBS,
     COUNTS,
@@ -337,8 +337,10 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"keep_bytes": MIB}, {"keep_events": 8}, {"keep": "4s"}], ids=str)
 async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
-    mesh: LocalMesh, limit: dict[str, Any]
+    mesh: LocalMesh, limit: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(scrubber, "EVERY_S", 0.2)
+    monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
         reader, shared = hub.read(BLOBS, name="slow"), edge.share(BLOBS, contract="at_least_once", **limit)
@@ -550,14 +552,19 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damage", ["flipped bit", "truncated", "deleted stream"])
-async def test_a_damaged_store_is_noticed_and_refilled(mesh: LocalMesh, damage: str) -> None:
+@pytest.mark.parametrize("damage", ["flipped bit", "flipped bit, no reader", "truncated", "deleted stream"])
+async def test_a_damaged_store_is_noticed_and_refilled(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, damage: str
+) -> None:
     def spoil(folder: Path) -> None:
         (block,) = folder.rglob("*.blk")
         data = bytearray(block.read_bytes())
         data[len(data) // 2] ^= 1
-        block.write_bytes(data if damage == "flipped bit" else data[: len(data) // 2])
+        block.write_bytes(data if "flipped" in damage else data[: len(data) // 2])
 
+    if unread := "no reader" in damage:
+        monkeypatch.setattr(scrubber, "EVERY_S", 0.2)
+        monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
     blobs = [os.urandom(20_000) for _ in range(3)]
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = edge.share(BLOBS, contract="at_least_once")
@@ -568,10 +575,12 @@ async def test_a_damaged_store_is_noticed_and_refilled(mesh: LocalMesh, damage: 
             await api(hub, "DELETE")
         else:
             restart_server(mesh, spoil)
+        await eventually(lambda: not unread or shared.counters["refilled"])
         seen = collect(hub, BLOBS)
         hub.read(BLOBS, since="first")
         await eventually(lambda: len(seen) >= 3 and shared.counters["refilled"])
         assert sorted(values(seen)) == sorted(blobs)
+        assert (await hub.query("durable_store", node="hub"))["losses"] == 1
 
 
 async def test_a_reader_whose_queue_overflows_loses_nothing(

@@ -56,7 +56,7 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
 async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         shared = hub.share(JOBS, contract="at_least_once")
-        for number, qos in enumerate(QOS):
+        for number, qos in enumerate((0, 5)):
             hub.graph.publish(JOBS, number, qos=qos)
         await shared.reached("durable", WAIT_S)
         rules = MailboxDescriptor(8, "mpmc_unique", "priority_stable", backoff=0.2)

@@ -62,6 +62,18 @@ async def test_no_message_of_a_peer_ends_the_reader(broker: NatsBroker) -> None:
     await hostile.close()
 
 
+async def test_a_cancelled_barrier_does_not_end_the_reader(broker: NatsBroker) -> None:
+    client, queue = broker.client("one"), asyncio.Queue[Message]()
+    await client.connect()
+    await client.subscribe("t", queue.put_nowait)
+    barrier = asyncio.create_task(client.barrier())
+    await asyncio.sleep(0)
+    assert barrier.cancel()
+    await client.publish("t", b"after")
+    assert (await arrived(queue)).data == b"after"
+    await client.close()
+
+
 async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the_connection(
     broker: NatsBroker,
 ) -> None:

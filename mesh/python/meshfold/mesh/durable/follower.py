@@ -156,6 +156,8 @@ class Follower:
         self._chunks = Reassembly()
         self._entries_since_chunk = 0
         self._work = 0
+        #: the route and the entry behind which the last batch found events missing
+        self._gap: tuple[str, int] | None = None
         #: events that were skipped because the reader had them, and because their keys do not exist
         self.duplicates = 0
         self.unreadable = 0
@@ -192,6 +194,9 @@ class Follower:
 
     async def poll(self) -> StoredBatch | None:
         """Work on the next frame, and return its batch if that is new. Raises as `next`."""
+        if self._gap is not None:
+            gap, self._gap = self._gap, None
+            await self._proofs.report_gap(*gap)
         if self._work >= TURN_BYTES:
             self._work = 0
             await asyncio.sleep(0)
@@ -210,6 +215,8 @@ class Follower:
             self._frames.clear()
             return None
         self._frames.popleft()
+        if batch is not None and batch.missed:
+            self._gap = route.address, batch.previous_seq
         if not self._frames:
             self._finish(entry)
         return batch

@@ -68,6 +68,13 @@ class Proofs:
             self.learn(proof.writer)
         return proof
 
+    async def report_gap(self, address: str, after_seq: int) -> None:
+        """Tell the voters that events are missing behind an entry, so that they check the route. Failures are ignored."""
+        with contextlib.suppress(MeshfoldError):
+            await self._voters.ask_once(
+                "durable_state", {"route": address, "gap_after": after_seq}, PENDING_S
+            )
+
     async def checkpoint(self, address: Address, writer: bytes, entry: Delivery) -> StoreCheckpoint | None:
         """Return the checkpoint that names an entry, or None if there will be none. Waits for the voters.
 

@@ -36,6 +36,7 @@ from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.scrubber import Scrubber
 from meshfold.mesh.voter.store.stream import Stream
 from meshfold.mesh.voter.store.usage import Usage
 from meshfold.mesh.voter.voter_log import VoterLog
@@ -69,8 +70,9 @@ class StoreHandlers:
         self._catalog = Catalog(log)
         self._stream = Stream(runtime)
         self._keeper = StreamKeeper(runtime, self._catalog, self._stream)
+        self._scrubber = Scrubber(runtime, self._keeper, self._stream)
         self._consumers: dict[bytes, set[str]] = {}
-        self._job: asyncio.Task[None] | None = None
+        self._jobs: list[asyncio.Task[None]] = []
         handlers.answers("durable_declare", self.declare)
         handlers.answers("durable_follow", self.follow)
         handlers.answers("durable_chunk", self.chunk)
@@ -84,7 +86,7 @@ class StoreHandlers:
 
     def start(self) -> None:
         """Keep the stream from now on, whenever this voter leads."""
-        self._job = self._runtime.loop.create_task(self._keeper.run())
+        self._jobs = [self._runtime.loop.create_task(one.run()) for one in (self._keeper, self._scrubber)]
 
     def _require(self, sender: Identity, action: Action, route: object) -> Address:
         """Return the address of a route if the sender owns it, or may take the action."""
@@ -231,10 +233,15 @@ class StoreHandlers:
         return RouteState(*declared, usage.events, usage.size_bytes, usage.expired_seq)
 
     async def state(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `durable_state`: contract, retention and usage of a route; nothing if it is not durable."""
+        """Answer `durable_state`: contract, retention and usage of a route; nothing if it is not durable.
+
+        With `gap_after`, the sender misses events behind that entry.
+        """
         address = self._require(sender, Action.META_READ, args.get("route"))
         await self._catalog.lead()
         state = self._state(address.text)
+        if state is not None and isinstance(gap := args.get("gap_after"), int) and gap >= state.expired_seq:
+            self._scrubber.suspect(address.text)
         return {} if state is None else to_document(state)
 
     async def routes(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
@@ -348,8 +355,8 @@ class StoreHandlers:
 
     async def close(self) -> None:
         """Stop keeping the stream."""
-        if self._job is not None:
-            await end_jobs((self._job,))
+        if self._jobs:
+            await end_jobs(self._jobs)
             await self._keeper.leave()
 
 

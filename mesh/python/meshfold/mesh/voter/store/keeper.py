@@ -124,7 +124,9 @@ class StreamKeeper:
                 raise StoreDamaged("the ledger was replaced")
             name = ledger.head.stream
             return Following(
-                await self._stream.consume(name, runtime.identity.tag, inbox, (), seq=after.seq + 1)
+                await self._stream.consume(
+                    name, runtime.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
+                )
             )
 
         reader = EntryReader(runtime, self._stream.jetstream, create, ledger.counted)

@@ -57,6 +57,8 @@ class Ledger:
         self._unpurged = set(self.routes)
         #: whether `settle` should not wait for its time
         self.urgent = False
+        #: whether the stream has entries that cannot be read
+        self.damaged = False
 
     def usage(self, address: str) -> Usage:
         """The usage of a route."""
@@ -194,7 +196,11 @@ class Ledger:
         for subject, entries in info.state.subjects.items():
             if (route := subject.split(".", 4)[-1]) in missing:
                 missing[route] -= entries
-        if info.state.last_seq < counted.seq or any(entries > 0 for entries in missing.values()):
+        if (
+            self.damaged
+            or info.state.last_seq < counted.seq
+            or any(entries > 0 for entries in missing.values())
+        ):
             return False
         message = await self._stream.message(name, seq=counted.seq) if counted.seq else None
         return message is None or message.time_ns == counted.time_ns

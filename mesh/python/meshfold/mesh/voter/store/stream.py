@@ -251,10 +251,11 @@ class Stream:
         *,
         seq: int = 0,
         since_ns: int = 0,
+        headers_only: bool = False,
     ) -> int:
         """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
 
-        :param subjects: none for the headers of all messages
+        :param subjects: none for all messages
         :param seq: the first number; 0 begins at the time `since_ns`
         """
         consumer = self.consumer_name(reader, inbox)
@@ -267,8 +268,9 @@ class Stream:
             "inactive_threshold": UNUSED_S * 10**9,
             "num_replicas": 1,
             "mem_storage": True,
+            "headers_only": headers_only,
         }
-        config |= {"filter_subjects": subjects} if subjects else {"headers_only": True}
+        config |= {"filter_subjects": subjects} if subjects else {}
         if seq:
             config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": seq}
         elif since_ns:
