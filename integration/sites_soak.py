@@ -120,7 +120,7 @@ async def run_site(args: argparse.Namespace) -> None:
         "refused_messages": sum(sum(one["rejected"].values()) for one in links),
     }
     sys.stdout.write(json.dumps(result) + "\n")
-    assert result["complete_and_in_order"] and not result["unexplained"]
+    assert result["complete_and_in_order"] and not result["unexplained"] and sent - repairs < 1.1 * frames
 
 
 def ip(*commands: str, pid: int | None = None) -> None:

@@ -174,6 +174,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
     {
         "audit log",
         "grant attenuate",
+        "link grant",
         "link invite",
         "link join",
         "link ls",

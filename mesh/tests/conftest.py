@@ -24,3 +24,13 @@ def three(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalMesh
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     with LocalMesh(tmp_path / "state", voters=NAMES) as running:
         yield running
+
+
+@pytest.fixture
+def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The URL of a NATS server between sites."""
+    from linking import relay_server
+
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    with relay_server(tmp_path) as url:
+        yield url

@@ -2,27 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import heapq
 import json
 import random
 import sqlite3
 import subprocess
+import sys
 import time
-from collections.abc import Generator
+from collections.abc import AsyncGenerator, Generator
 from pathlib import Path
+from typing import Any
 
-from meshfold.core.errors import FrameRejected
+from meshfold.core import Route
+from meshfold.core.errors import (
+    FrameRejected,
+)
+from meshfold.mesh import Node, sites
+from meshfold.mesh.broker import Permissions
 from meshfold.mesh.broker.server import find_server, guarded
-from meshfold.mesh.sites import Rules
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.journal import Journal
 from meshfold.mesh.sites.messages import Parcel
+from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.security import NodeKeys
 from meshfold.security.tunnel import Card, Tunnel
-from storing import POLL_S
+from storing import COUNTS, POLL_S, collect, eventually
 from waiting import WAIT_S
 
+RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, keep_bytes=2**24)
+Pair = tuple[LocalMesh, LocalMesh]
 SECRET = bytes(range(32))
 MARKER = b"what the relay must not see"
 
@@ -74,9 +87,9 @@ class End:
             for parcel in parcels[lane.head.parcels :]:
                 journal.append(lane, parcel, now.wall_ms)
         for route, lane in journal.incoming.items():
-            while lane.done < lane.head.parcels:
-                lane.done += 1
-                self.stored.setdefault(route, []).append(journal.parcel(lane, lane.done))
+            while (number := journal.unstored(lane)) is not None:
+                self.stored.setdefault(route, []).append(journal.parcel(lane, number))
+                journal.stored(lane, number)
         return self.endpoint.poll(now)
 
 
@@ -130,9 +143,9 @@ class Simulation:
 
 
 @contextlib.contextmanager
-def relay_server(folder: Path) -> Generator[str]:
-    """Run a NATS server without any configuration, and yield its URL."""
-    command = guarded(find_server(), "-a", "127.0.0.1", "-p", "-1", "--ports_file_dir", str(folder))
+def relay_server(folder: Path, *options: str) -> Generator[str]:
+    """Run a NATS server, and yield its URL."""
+    command = guarded(find_server(), "-a", "127.0.0.1", "-p", "-1", "--ports_file_dir", str(folder), *options)
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
         try:
             url, deadline = "", time.monotonic() + WAIT_S
@@ -144,3 +157,92 @@ def relay_server(folder: Path) -> Generator[str]:
             yield url
         finally:
             process.kill()
+
+
+@contextlib.asynccontextmanager
+async def site(folder: Path, name: str) -> AsyncGenerator[LocalMesh]:
+    with LocalMesh(folder / name, name=name) as mesh:
+        async with mesh.node("hub"):
+            yield mesh
+
+
+def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = RULES) -> None:
+    assert one.context is not None and other.context is not None
+    sites.join(other.context, sites.invite(one.context, other.name, relay, rules), rules)
+
+
+@contextlib.asynccontextmanager
+async def pair(folder: Path, relay: str, rules: Rules = RULES) -> AsyncGenerator[Pair]:
+    async with site(folder, "oslo") as oslo, site(folder, "bergen") as bergen:
+        connect(oslo, bergen, relay, rules)
+        yield oslo, bergen
+
+
+@contextlib.asynccontextmanager
+async def end(mesh: LocalMesh, other: LocalMesh, listen: str | None = None) -> AsyncGenerator[Node]:
+    async with mesh.node(f"link-{other.name}") as node, asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(sites.run_link(node, other.name, listen=listen))
+        try:
+            yield node
+        finally:
+            task.cancel()
+
+
+def folder_of(mesh: LocalMesh, other: LocalMesh) -> LinkFolder:
+    return LinkFolder(mesh.state_dir, other.name)
+
+
+async def arrivals(mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, **options: Any) -> list[Any]:
+    async with mesh.node("reader") as reader:
+        events = collect(reader, r)
+        bridge = await reader.read(r, **{"site": "oslo", **options}).ready(WAIT_S)
+        await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
+        assert not any(row["unexplained"] for row in (await reader.query("flow", node="reader"))["routes"])
+    return events
+
+
+async def command(mesh: LocalMesh | Path, *words: str) -> asyncio.subprocess.Process:
+    context = str(mesh) if isinstance(mesh, Path) else mesh.name
+    line = guarded(sys.executable, "-m", "meshfold.mesh", "link", *words, "--json", "--context", context)
+    return await asyncio.create_subprocess_exec(*line, stdout=asyncio.subprocess.PIPE)
+
+
+async def document(process: asyncio.subprocess.Process, code: int = 0) -> Any:
+    out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
+    assert process.returncode == code
+    return json.loads(out)
+
+
+async def meet(one: LocalMesh, other: LocalMesh) -> None:
+    """Run the invited end until the running one knows its voters."""
+    async with end(other, one):
+        await eventually(lambda: folder_of(one, other).read().their_voters)
+
+
+def forge(rng: random.Random, real: bytes, other: bytes) -> bytes:
+    """Return a message that is changed, cut, extended, spliced, invented or repeated."""
+    at = rng.randrange(len(real))
+    flipped = real[:at] + bytes([real[at] ^ 1 << rng.randrange(8)]) + real[at + 1 :]
+    return rng.choice(
+        (flipped, real[:at], real + b"\0", real[:at] + other[at:], real[:12] + rng.randbytes(at), other)
+    )
+
+
+async def broker_client(mesh: LocalMesh) -> NatsTransport:
+    """Connect with every right that the owner of a broker has."""
+    assert mesh.context is not None and mesh.context.authority_dir is not None
+    keys = NodeKeys.generate()
+    jwt = AuthorityFolder.open(mesh.context.authority_dir).mint_login(
+        keys.login_pub,
+        name="broker",
+        permissions=Permissions(pub=(">",), sub=(">",)),
+        expires_s=int(time.time()) + 3600,
+    )
+    client = NatsTransport(
+        mesh.context.url,
+        name="broker",
+        login=Login(jwt=lambda: jwt, sign=keys.login_sign),
+        inbox_prefix="broker",
+    )
+    await client.connect()
+    return client

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
+from pathlib import Path
 
 import pytest
-from linking import MARKER, SECRET, End, Simulation
+from linking import MARKER, SECRET, End, Simulation, forge
+from meshfold.core.errors import StoreUnavailable
+from meshfold.mesh.durable.position import Seen
 from meshfold.mesh.sites import Budget, Rules
-from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, Signed, decode, encode
+from meshfold.mesh.sites.journal import open_journal
+from meshfold.mesh.sites.messages import RANGES_MAX, Mark, Offer, Parcel, Receipt, Signed, decode, encode
+from meshfold.mesh.sites.names import METADATA
 from meshfold.security.tunnel import check_statement, link_id
 
 SEEDS = [
@@ -43,7 +48,7 @@ def test_72_hours_of_outages_loss_disorder_and_crashes_deliver_all_once_and_in_o
         assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
         for end in sim.ends:
             totals = end.journal.totals
-            original = sum(lane.head.size_bytes for lane in end.journal.outgoing.values())
+            original = sum(len(one.frames) for parcels in end.published.values() for one in parcels)
             assert totals.repair_bytes and not totals.resets
             assert totals.frame_bytes == original
             assert totals.sent_bytes - totals.repair_bytes < 1.1 * original
@@ -144,18 +149,7 @@ def test_a_relay_reads_and_alters_nothing_in_10000_attempts() -> None:
             for _ in range(50):
                 # The last messages have not arrived yet.
                 real, other = rng.choice(sim.seen[-4:]), rng.choice(sim.seen)
-                at = rng.randrange(len(real))
-                flipped = real[:at] + bytes([real[at] ^ 1 << rng.randrange(8)]) + real[at + 1 :]
-                forged = rng.choice(
-                    (
-                        flipped,
-                        real[:at],
-                        real + b"\0",
-                        real[:at] + other[at:],
-                        real[:12] + rng.randbytes(at),
-                        other,
-                    )
-                )
+                forged = forge(rng, real, other)
                 victim = rng.choice(sim.ends)
                 before = sum(victim.journal.totals.rejected.values())
                 victim.endpoint.receive(forged, sim.now)
@@ -191,3 +185,68 @@ def test_impossible_checkpoints_of_the_other_end_are_refused() -> None:
             sim.a.endpoint.receive(tunnel.seal(encode(message)), sim.now)
         assert sim.a.journal.totals.rejected == {"unsigned": 1, "sig": 1, "limit": 1, "decode": 1}
         assert not sim.a.journal.lanes
+
+
+def test_newest_first_sends_the_backlog_backwards() -> None:
+    with closing(Simulation(0, Rules(newest_first=(">",)))) as sim:
+        for _ in range(300):
+            sim.a.publish("x")
+        sim.settle()
+        assert sim.b.stored["x"] == sim.a.published["x"][::-1]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it_as_missed(seed: int) -> None:
+    rules = Rules(newest_first=(">",), budget=Budget(2500, 1), keep_s=200, keep_bytes=2**20)
+    with closing(Simulation(seed, rules)) as sim:
+        sim.loss = sim.disorder = 0.03
+        for _ in range(250):
+            for _ in range(3):
+                sim.a.publish("x")
+            if sim.rng.random() < 0.01:
+                sim.rng.choice(sim.ends).restart()
+            sim.step()
+            assert all(len(lane.early.ranges) < RANGES_MAX for lane in sim.b.journal.lanes)
+        sim.step(200)
+        sim.settle()
+        stored, lane = sim.b.stored["x"], sim.b.journal.incoming["x"]
+        assert 200 < len(set(stored)) == len(stored) == 750 - lane.missed // 10
+        assert (lane.early, lane.early_events, lane.early_bytes) == (Seen(), 0, 0)
+
+
+def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> None:
+    with closing(Simulation(0, Rules(metadata_first=(">",), budget=Budget.parse("1MB/day")))) as sim:
+        for _ in range(50):
+            sim.a.publish("x", 50_000)
+            sim.a.publish("x" + METADATA, 200)
+            sim.step()
+        sim.step(5)
+        assert (len(sim.b.stored["x"]), len(sim.b.stored["x" + METADATA])) == (16, 50)
+
+
+def test_the_budget_and_priority_of_the_receiver_hold_for_a_sender_without_any() -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.b.rules = Rules(priority=("orders.>",), budget=Budget.parse("1MB/day"))
+        sim.b.restart()
+        for route in ("bulk", "orders.new") * 30:
+            sim.a.publish(route, 50_000)
+        sim.step(50)
+        assert {route: len(got) for route, got in sim.b.stored.items()} == {"orders.new": 20}
+
+
+def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.b.db.execute("PRAGMA max_page_count = 100")
+
+        def fill() -> None:
+            for _ in range(100):
+                sim.a.publish("x", 20_000)
+                sim.step()
+
+        with pytest.raises(StoreUnavailable, match="full"), open_journal(tmp_path / "journal.db"):
+            fill()
+        sim.b.restart()
+        assert 0 < sim.a.journal.outgoing["x"].theirs.parcels <= sim.b.journal.incoming["x"].head.parcels
+        sim.b.db.execute("PRAGMA max_page_count = 10000")
+        sim.settle()
+        assert sim.b.stored == sim.a.published

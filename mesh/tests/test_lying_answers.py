@@ -51,7 +51,7 @@ def catalog_row(r: Any, **fields: Any) -> dict[str, Any]:
 async def test_every_question_that_any_node_answers_has_a_form(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         asked = set(edge.session.responder._handlers)
-        assert asked - CHECKED_BY_THEIR_ASKERS == set(FORMS)
+        assert asked - CHECKED_BY_THEIR_ASKERS == set(FORMS) - {"link", "site_why"}, "only links answer these"
 
 
 async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: LocalMesh) -> None:

@@ -4,17 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import sqlite3
-import sys
-from collections.abc import AsyncGenerator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from linking import relay_server
-from meshfold.core import Address, Route, Schema, route
+from linking import (
+    RULES,
+    arrivals,
+    command,
+    connect,
+    document,
+    end,
+    folder_of,
+    meet,
+    pair,
+    site,
+)
+from meshfold.core import Address, Schema, route
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
@@ -23,70 +31,25 @@ from meshfold.core.errors import (
     TransportTimeout,
     WiringError,
 )
-from meshfold.core.model.registry import Action
+from meshfold.core.model.registry import Action, Taint
 from meshfold.mesh import Node, sites
-from meshfold.mesh.broker.server import guarded
-from meshfold.mesh.durable import Retention, Sections
+from meshfold.mesh.cli.trace import find_spans
+from meshfold.mesh.context import Context
+from meshfold.mesh.durable import Retention
+from meshfold.mesh.enrolment.link_grants import carries
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.messages import Parcel, encode
+from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.names import mirror_of
-from storing import BLOBS, COUNTS, collect, eventually, read_all, restart_server, store, values
+from meshfold.mesh.sites.vouchers import OpenVoucher, Vouch, Vouchers
+from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.security.recipient import Recipient
+from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, restart_server, store, values
 from waiting import WAIT_S
 
-RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, keep_bytes=2**24)
 PRIVATE = route("edge", "private", "counts", schema=Schema.int())
-Pair = tuple[LocalMesh, LocalMesh]
-
-
-@pytest.fixture
-def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    with relay_server(tmp_path) as url:
-        yield url
-
-
-@contextlib.asynccontextmanager
-async def site(folder: Path, name: str) -> AsyncGenerator[LocalMesh]:
-    with LocalMesh(folder / name, name=name) as mesh:
-        async with mesh.node("hub"):
-            yield mesh
-
-
-def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = RULES) -> None:
-    assert one.context is not None and other.context is not None
-    sites.join(other.context, sites.invite(one.context, other.name, relay, rules), rules)
-
-
-@contextlib.asynccontextmanager
-async def pair(folder: Path, relay: str, rules: Rules = RULES) -> AsyncGenerator[Pair]:
-    async with site(folder, "oslo") as oslo, site(folder, "bergen") as bergen:
-        connect(oslo, bergen, relay, rules)
-        yield oslo, bergen
-
-
-@contextlib.asynccontextmanager
-async def end(mesh: LocalMesh, other: LocalMesh) -> AsyncGenerator[Node]:
-    async with mesh.node(f"link-{other.name}") as node, asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(sites.run_link(node, other.name))
-        try:
-            yield node
-        finally:
-            task.cancel()
-
-
-def folder_of(mesh: LocalMesh, other: LocalMesh) -> LinkFolder:
-    return LinkFolder(mesh.state_dir, other.name)
-
-
-async def arrivals(mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, **options: Any) -> list[Any]:
-    async with mesh.node("reader") as reader:
-        events = collect(reader, r)
-        bridge = await reader.read(r, **{"site": "oslo", **options}).ready(WAIT_S)
-        await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
-        assert not any(row["unexplained"] for row in (await reader.query("flow", node="reader"))["routes"])
-    return events
 
 
 @pytest.mark.slow
@@ -183,22 +146,24 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
 
 @pytest.mark.slow
 async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Path, relay: str) -> None:
-    rules = Rules(routes=(COUNTS.address, BLOBS.address), interval_s=0.2)
+    rules = Rules(routes=(COUNTS.address, BLOBS.address), interval_s=0.2, blind=True)
     async with (
         pair(tmp_path, relay, rules) as (oslo, bergen),
         oslo.node("edge") as edge,
         end(oslo, bergen) as link,
     ):
+        await meet(oslo, bergen)
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
         await eventually(
             lambda: any(row["backlog"] for row in sites.status(folder_of(oslo, bergen))["routes"])
         )
         runtime = link.session.runtime
-        (grant,) = (one for one in runtime.grants.values() if one.capabilities[0].pattern == COUNTS.address)
+        (held,) = (one for one in runtime.grants.values() if one.capabilities[0].pattern == COUNTS.address)
         async with oslo.node("operator") as operator:
-            await operator.query("grant_revoke", node="hub", id=grant.hash.hex(), timeout=WAIT_S)
+            await operator.query("grant_revoke", node="hub", id=held.hash.hex(), timeout=WAIT_S)
+        await eventually(lambda: not carries(runtime.book.grants_of(runtime.identity.tag), COUNTS.address))
         await eventually(
-            lambda: not runtime.book.decide(runtime.identity.tag, Action.PAYLOAD_OPEN, COUNTS.addr).allowed
+            lambda: any(runtime.keyring.epochs.vector(COUNTS.addr.tokens, runtime.clock.now_ms()))
         )
         await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"allowed"])
         async with end(bergen, oslo):
@@ -242,9 +207,10 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
     tmp_path: Path, relay: str
 ) -> None:
     async with pair(tmp_path, relay) as (oslo, bergen), oslo.node("edge") as edge:
-        await store(edge, edge.share(COUNTS, contract="at_least_once"), [7])
         folder = folder_of(oslo, bergen)
         async with end(oslo, bergen):
+            await meet(oslo, bergen)
+            await store(edge, edge.share(COUNTS, contract="at_least_once"), [7])
             await eventually(lambda: any(row["backlog"] for row in sites.status(folder)["routes"]))
         with open_journal(folder.journal) as journal:
             real = journal.parcel(journal.outgoing[COUNTS.address], 1)
@@ -258,29 +224,19 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
             log, mirror, card = (
                 link.session.durable.log,
                 mirror_of(COUNTS.addr, "oslo"),
-                encode(folder.read().ours),
+                folder.read().ours.fingerprint,
             )
             await log.declare(mirror, "at_least_once", Retention())
             for number, parcel in enumerate(forged, 1):
-                await log.append(mirror, Sections(number, 1, card, encode(parcel)))
+                with contextlib.suppress(FrameRejected):
+                    await log.append(mirror, wrap(number, parcel, card, payloads=True))
             assert await arrivals(bergen, 0) == []
-            await log.append(mirror, Sections(len(forged) + 1, 1, card, encode(real)))
+            await log.append(mirror, wrap(len(forged) + 1, real, card, payloads=True))
             assert values(await arrivals(bergen, 1)) == [7]
     with contextlib.closing(sqlite3.connect(folder.journal)) as db, db:
         db.execute("UPDATE parcels SET parcel = ?", (encode(forged[-1]),))
     (row,) = sites.verify(folder)["routes"]
     assert (row["result"], row["events"][0]["why"]) == ("differs", "damaged")
-
-
-async def command(mesh: LocalMesh, *words: str) -> asyncio.subprocess.Process:
-    line = guarded(sys.executable, "-m", "meshfold.mesh", "link", *words, "--json", "--context", mesh.name)
-    return await asyncio.create_subprocess_exec(*line, stdout=asyncio.subprocess.PIPE)
-
-
-async def document(process: asyncio.subprocess.Process, code: int = 0) -> Any:
-    out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
-    assert process.returncode == code
-    return json.loads(out)
 
 
 @pytest.mark.slow
@@ -291,7 +247,7 @@ async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, 
             oslo, "invite", "bergen", "--relay", relay, "--route", "edge/>", "--out", token
         )
         assert (await document(invited))["token_file"] == token
-        assert await document(await command(bergen, "join", "--token-file", token)) == {"site": "oslo"}
+        assert (await document(await command(bergen, "join", "--token-file", token)))["site"] == "oslo"
         assert not (await document(await command(oslo, "verify"), 1))["links"][0]["equal"]
         async with end(oslo, bergen):
             running = await command(bergen, "run", "oslo")
@@ -344,6 +300,7 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
 ) -> None:
     async with pair(tmp_path, relay) as (oslo, bergen), end(oslo, bergen):
         folder = folder_of(oslo, bergen)
+        await meet(oslo, bergen)
 
         def backlog() -> int:
             return sum(row["backlog"] for row in sites.status(folder)["routes"])
@@ -356,3 +313,179 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
             await store(edge, edge.share(personal, contract="at_least_once"), [2])
             await eventually(lambda: backlog() > 1 or "it is shreddable" in str(sites.status(folder)))
         assert backlog() == 1
+
+
+@pytest.mark.slow
+async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
+    tmp_path: Path, relay: str
+) -> None:
+    rules = Rules(RULES.routes, interval_s=0.2, blind=True, metadata_first=(">",), newest_first=(">",))
+    async with (
+        pair(tmp_path, relay, rules) as (oslo, bergen),
+        oslo.node("edge") as edge,
+        end(oslo, bergen) as sending,
+        end(bergen, oslo) as receiving,
+    ):
+        shared, mirror = edge.share(COUNTS, contract="at_least_once"), mirror_of(COUNTS.addr, "oslo")
+        await store(edge, shared, [1, 2], key="a")
+        await shared.reached("replicated", WAIT_S)
+        assert sorted(values(await arrivals(bergen, 2))) == [1, 2]
+        assert {path[2] for _, path, _ in sending.session.runtime.keyring.held()} == {"link-bergen"}
+        on_disk = b"".join(path.read_bytes() for path in oslo.state_dir.parent.glob("*/links/*/*"))
+        assert not any(edge.session.runtime.keyring.key_for(one, COUNTS.addr)[0] in on_disk for one in "md")
+        with pytest.raises(WiringError, match="no route"):
+            await sending.query("replay", node="edge", route=COUNTS.text, timeout=WAIT_S)
+
+        settings, vouchers = folder_of(oslo, bergen).read(), Vouchers(sending.session.voter_client)
+        theirs, keys, producer = settings.their_voters, sending.session.runtime.keys, bytes.fromhex(edge.id)
+        for query in (
+            Vouch(Recipient.sign(bytes(32), keys.wrap_pub, "oslo"), COUNTS.address, producer),
+            Vouch(settings.our_voters, COUNTS.address, producer),
+            Vouch(theirs, PRIVATE.address, producer),
+        ):
+            with pytest.raises(GrantDenied):
+                await vouchers.write(query)
+        for query, reason in (
+            (Vouch(theirs, COUNTS.address, keys.tag), "role"),
+            (Vouch(theirs, COUNTS.address, producer, bytes(13) + b"\1"), "epoch"),
+        ):
+            with pytest.raises(FrameRejected, match=reason):
+                await vouchers.write(query)
+        voucher = await vouchers.write(Vouch(theirs, COUNTS.address, producer))
+        async with bergen.node("operator") as operator:
+            await grant(bergen, operator, "outsider", Action.META_READ, mirror)
+            other = OpenVoucher(mirror_of(COUNTS.addr, "bodo").address, voucher, True)
+            with pytest.raises(FrameRejected, match="unwrap"):
+                await Vouchers(operator.session.voter_client).open(other)
+        async with bergen.node("outsider") as outsider:
+            events = collect(outsider)
+            outsider.read(COUNTS, site="oslo")
+            await eventually(lambda: len(events) >= 2)
+            assert [(one.key, one.payload) for one in events] == [("a", None)] * 2
+            rows = (await outsider.query("link", node="link-oslo", timeout=WAIT_S))["routes"]
+            assert sorted(row["metadata"] for row in rows) == [False, True]
+            for node in (outsider, receiving):
+                with pytest.raises(GrantDenied):
+                    await Vouchers(node.session.voter_client).open(OpenVoucher(mirror.address, voucher, True))
+
+
+@pytest.mark.slow
+async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: Path, relay: str) -> None:
+    """Oslo is linked only to Bergen, which forms a ring with the others."""
+    patterns = (">", "read.logical.link-oslo.>")
+    rules = Rules(patterns, patterns, interval_s=2, keep_bytes=2**24)
+    async with contextlib.AsyncExitStack() as stack:
+        oslo, *ring = [
+            await stack.enter_async_context(site(tmp_path, one)) for one in ("oslo", "bergen", "bodo", "alta")
+        ]
+        folders: list[LinkFolder] = []
+        for link in ((oslo, ring[0]), *zip(ring, [*ring[1:], ring[0]], strict=True)):
+            connect(*link, relay, rules)
+            for one, other in (link, link[::-1]):
+                last = await stack.enter_async_context(end(one, other))
+                folders.append(folder_of(one, other))
+        edge = await stack.enter_async_context(oslo.node("edge"))
+        shared, pinned = (
+            edge.share(COUNTS, contract="at_least_once"),
+            f"oslo@{folders[0].read().ours.fingerprint}",
+        )
+        events = collect(edge)
+        for number in range(3):
+            await store(edge, shared, [number])
+
+        def arrived() -> list[int]:
+            rows = (row for one in folders for row in sites.status(one)["routes"])
+            return [row["delivered"] for row in rows if row["direction"] == "in"]
+
+        # Once into the ring, and once in each direction of its links.
+        await eventually(lambda: arrived() == [3] * 7)
+        for mesh in ring:
+            assert values(await arrivals(mesh, 3, site=pinned)) == [0, 1, 2]
+        assert await arrivals(ring[1], 0, site="oslo@" + "0" * 32) == []
+        with pytest.raises(GrantDenied, match="end of a link"):
+            await last.read(COUNTS, site="oslo").ready(WAIT_S)
+        async with ring[1].node("office") as office, asyncio.timeout(WAIT_S):
+            while (await office.why(events[-1].id))["node"] != "edge@oslo":
+                pass
+        assert arrived() == [3] * 7
+
+
+@pytest.mark.slow
+async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Path, relay: str) -> None:
+    tracing = TelemetrySettings(on=True)
+    alarm = route("office", "line", "alarm", schema=Schema.int())
+    async with (
+        pair(tmp_path, relay) as (oslo, bergen),
+        Node("edge", Context.load("oslo"), telemetry=tracing) as edge,
+        Node("office", Context.load("bergen"), telemetry=tracing) as office,
+        end(oslo, bergen),
+        end(bergen, oslo),
+        asyncio.timeout(WAIT_S),
+    ):
+        edge.share(COUNTS, contract="at_least_once")
+        secret = edge.graph.publish(PRIVATE, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
+        order = office.graph.publish(route("office", "line", "order", schema=Schema.int()), 0)
+        unsent, events = edge.graph.publish(BLOBS, b"", parents=[secret, order.id]), collect(office)
+        edge.graph.publish(COUNTS, 2, parents=[unsent])
+        office.read(COUNTS, site="oslo")
+        await eventually(lambda: events)
+        effect = office.graph.publish(alarm, 3, parents=events)
+        while not (sent := (await office.why(effect.id))["causes"][0])["causes"][0]["known"]:
+            pass
+        (cause,) = sent["causes"]
+        assert (cause["event"], cause["node"], sent["node"]) == (unsent.id, "edge@oslo", "edge@oslo")
+        assert {one["event"]: one["route"] for one in cause["causes"]} == {
+            secret.id: None,
+            order.id: order.route.text,
+        }
+        async with bergen.node("operator") as operator:
+            spans: list[dict[str, Any]] = []
+            while {span["service"] for span in spans} != {"edge@oslo", "office"}:
+                spans = (await find_spans(operator, {"event": effect.id}))["spans"]
+        assert "private" not in str(spans)
+
+
+@pytest.mark.slow
+async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_values(
+    tmp_path: Path, relay: str
+) -> None:
+    cases: dict[str, tuple[Schema[Any], Any, Any, Any]] = {
+        "owner": (Schema.int(), 1, 2, 1),
+        "last": (Schema.int().merged("last_writer"), 9, 2, 2),
+        "max": (Schema.float().merged("max"), 9.0, 2.0, 9.0),
+        "union": (Schema.of(set[str]).merged("union"), {"a", "b"}, {"b", "c"}, {"a", "b", "c"}),
+        "counter": (Schema.int().merged("counter"), 9, -2, 7),
+    }
+    routes = {name: route("edge", "line", name, schema=case[0]) for name, case in cases.items()}
+    async with pair(tmp_path, relay) as (oslo, bergen):
+        written: list[Any] = []
+        for column, mesh in enumerate((oslo, bergen), 1):
+            async with mesh.node("edge") as edge:
+                for name, r in routes.items():
+                    await store(
+                        edge,
+                        edge.share(r, contract="latest", keep_bytes=2**20),
+                        [cases[name][column]],
+                        key="k",
+                    )
+                written.append(edge.graph.latest(routes["last"]))
+        async with oslo.node("edge") as first, bergen.node("edge") as second:
+            # A restart writes a snapshot, which must not make Oslo's value the later one.
+            shared = first.share(routes["last"], contract="latest", keep_bytes=2**20)
+            got: dict[tuple[Node, str], list[Any]] = {}
+            for node, order in ((first, (None, "bergen")), (second, ("oslo", None))):
+                for name, r in routes.items():
+                    got[node, name] = collect(node, into := route("edge", "merged", name, schema=r.schema))
+                    await node.merge(r, order, into=into).ready(WAIT_S)
+            async with end(oslo, bergen), end(bergen, oslo):
+                await eventually(lambda: all(len(events) == 2 for events in got.values()))
+                for (_, name), (alone, merged) in got.items():
+                    assert (merged.key, merged.value) == ("k", cases[name][3])
+                    assert Taint.COHERENCE_CONFLICT not in alone.taints
+                    assert (Taint.COHERENCE_CONFLICT in merged.taints) == (name not in ("union", "counter"))
+                assert f"{written[0].id} lost to {written[1].id}" in str(
+                    await second.query("audit", node="edge")
+                )
+                first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])
+                await eventually(lambda: got[first, "last"][-1].value == got[second, "last"][-1].value == 5)
+                assert Taint.TRUST_UNVERIFIED in got[second, "last"][-1].taints

@@ -20,9 +20,7 @@ RESERVED: dict[str, dict[str, str]] = {
         "relay": "messages between voters relayed by a third",
         "graph": "manifests that come from a peer",
     },
-    "drop_reasons": {
-        "site_expired": "replication between sites",
-    },
+    "drop_reasons": {},
 }
 FAMILIES = {"MeshfoldError", "CoreError", "SecurityError", "ConsensusError", "MeshError"}
 

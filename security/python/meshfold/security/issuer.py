@@ -97,6 +97,11 @@ class Trust:
         """The hash of the mesh's id and root keys. Join tokens contain it, so a broker cannot substitute another authority."""
         return hashlib.sha256(AUTHORITY_DOMAIN + self.cluster + self.identity_root + self.grant_root).digest()
 
+    @property
+    def fingerprint(self) -> str:
+        """32 hex digits that identify the mesh."""
+        return self.authority_hash[:16].hex()
+
     def issuers(self, now_ms: int) -> frozenset[bytes]:
         """Return the public keys that may sign identities now: the root's key and those of valid certificates."""
         found = {self.identity_root}

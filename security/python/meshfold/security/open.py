@@ -239,6 +239,7 @@ class Opener(Guarded):
         *,
         payloads: bool,
         key_of: _KeyOf | None = None,
+        form: Literal["d", "m"] = "d",
     ) -> Opened:
         """Open a frame of a durable route, of any age. Chunks are returned one by one.
 
@@ -247,9 +248,22 @@ class Opener(Guarded):
         :param secrecy: as this node declares the route; only `none` accepts plaintext
         :param payloads: False opens the metadata only
         :param key_of: gives the keys of a frame from another mesh
+        :param form: `m` if the frame has the digest of its payload in place of the payload
         :raises FrameRejected: with the reason of the first check that failed
         :raises KeyMissing: if the frame is authentic, and this node has no key for it
         """
+        header, sealed = self.verify_stored(address, frame, sender, secrecy, form)
+        wanted, key_of = form if payloads else "m", key_of or self._keyring.recorded_key
+        return Opened(
+            header,
+            sender,
+            *self._sections(wanted, stored_address(address), header, frame, sender, sealed, key_of),
+        )
+
+    def verify_stored(
+        self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"
+    ) -> tuple[Header, tuple[bytes, bytes]]:
+        """Make the checks of `open_stored` that need no key. Return the header and the sealed sections."""
         header, bound = Header.parse(frame), stored_address(address)
         if header.kind not in (FrameKind.EVENT, FrameKind.CHUNK):
             raise FrameRejected("kind", header.kind.name)
@@ -258,12 +272,9 @@ class Opener(Guarded):
             raise FrameRejected("route", "not a stored frame of this route and sender")
         if not 0 < header.first_seq < header.first_seq + header.n_events < 2**63:
             raise FrameRejected("limit", "the frame has no events, or impossible sequence numbers")
-        meta, rest, signature = self._split(header, "d", frame)
-        self._check_signature(bound, sender, "d", frame, meta, rest, signature)
-        form, key_of = "d" if payloads else "m", key_of or self._keyring.recorded_key
-        return Opened(
-            header, sender, *self._sections(form, bound, header, frame, sender, (meta, rest), key_of)
-        )
+        meta, rest, signature = self._split(header, form, frame)
+        self._check_signature(bound, sender, form, frame, meta, rest, signature)
+        return header, (meta, rest)
 
     def _recorded(
         self, form: Literal["d", "m"], address: Address, frame: bytes, plain_ok: bool, unsigned_ok: bool

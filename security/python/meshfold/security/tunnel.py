@@ -48,7 +48,7 @@ class Card(NamedTuple):
     @property
     def fingerprint(self) -> str:
         """32 hex digits that identify the mesh."""
-        return Trust(self.cluster, self.identity_root, self.grant_root).authority_hash[:16].hex()
+        return Trust(self.cluster, self.identity_root, self.grant_root).fingerprint
 
 
 def link_id(secret: bytes) -> bytes:

@@ -1,6 +1,7 @@
-"""Vouchers: what a reader in another mesh needs to verify and open stored frames of one producer, route and key epoch.
+"""Vouchers: what a reader in another mesh needs to verify and open the stored frames of one producer, route and key epoch.
 
-Layout, in bytes: metadata key 32 | payload key 32 | n 2 | identity n | certificate of its issuer, unless that is the root
+A voter signs that the producer owned the route, and encrypts the route's keys for the voters of the other mesh. Whoever carries a
+voucher learns no key. Layout, in bytes: statement (MessagePack) | signature 64 | HPKE box 112
 
 It has the route's keys and not the subkeys, so that the reader computes the commitments. Whoever could choose a commitment could
 make a signed ciphertext open under another key.
@@ -8,54 +9,139 @@ make a signed ciphertext open under another key.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, Final
 
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from meshfold.core import Address
-from meshfold.security.codec import Reader
-from meshfold.security.epochs import unpack_vector
-from meshfold.security.frame import Flags, Header
+from meshfold.core.errors import FrameRejected, WiringError
+from meshfold.security.epochs import Vector, unpack_vector
+from meshfold.security.frame import SIGNATURE_BYTES
 from meshfold.security.identity import Identity
-from meshfold.security.issuer import Trust
-from meshfold.security.key_tree import commitment
-from meshfold.security.keyring import Keyring
-from meshfold.security.tunnel import Card
+from meshfold.security.issuer import Issuer, IssuerCertificate, Trust
+from meshfold.security.key_tree import KeyTree, commitment, wrap_suite
+from meshfold.security.keys import verify
 
 __all__ = ("Voucher",)
+
+DOMAIN: Final = b"MT1 voucher"
+BOX_BYTES: Final = 112
+_Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+
+
+class _Statement(msgspec.Struct, array_like=True):
+    certificate: bytes
+    grant_root: _Bytes32
+    route: str
+    producer: bytes
+    key_epochs: Annotated[bytes, msgspec.Meta(min_length=14, max_length=14)]
+    token: int | None
+    commitments: tuple[_Bytes32, _Bytes32]
+
+
+def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes:
+    public = X25519PublicKey.from_public_bytes(voters_pub)
+    return wrap_suite().encrypt(keys["m"] + keys["d"], public, info=DOMAIN + mirror.text.encode())
 
 
 @dataclass(frozen=True, slots=True)
 class Voucher:
-    """A producer of another mesh, and the keys of its frames."""
+    """A checked voucher. `raw` is the record."""
 
+    #: of the mesh that signed it
+    fingerprint: str
+    address: Address
     producer: Identity
-    _keys: dict[str, bytes] = field(repr=False)
+    vector: Vector
+    #: of a `latest` route: the highest fencing token that a writer had shown to the voters
+    token: int | None
+    commitments: Mapping[str, bytes]
+    raw: bytes
 
     @staticmethod
-    def write(keyring: Keyring, trust: Trust, address: Address, header: Header, producer: Identity) -> bytes:
-        """Return the voucher for a frame. It is secret.
+    def write(
+        issuer: Issuer,
+        tree: KeyTree,
+        address: Address,
+        producer: bytes,
+        key_epochs: bytes,
+        *,
+        token: int | None,
+        voters_pub: bytes,
+        mirror: Address,
+    ) -> bytes:
+        """Sign a voucher as a voter.
 
-        :raises KeyMissing: if this node cannot open the frame
+        :param producer: an identity record
+        :param voters_pub: the key of the receiving voters
+        :param mirror: the route whose readers those voters give the keys to
+        :raises KeyMissing: if this voter has no keys of these epochs
         """
-        keys, vector = bytes(64), unpack_vector(header.key_epochs)
-        if header.flags & Flags.ENC:
-            keys = b"".join(keyring.recorded_key(key_class, address, vector)[0] for key_class in "md")
-        certificate = next((raw for raw in trust.certificates if producer.issuer_pub in raw), b"")
-        return keys + len(producer.raw).to_bytes(2) + producer.raw + certificate
+        vector = unpack_vector(key_epochs)
+        keys = {one: tree.key(one, address.tokens, vector) for one in "md"}
+        meta, payload = (commitment(one, address.tokens, vector, key) for one, key in keys.items())
+        signer = issuer.certificate.raw, issuer.trust.grant_root
+        body = msgspec.msgpack.encode(
+            _Statement(*signer, address.text, producer, key_epochs, token, (meta, payload))
+        )
+        return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
 
     @classmethod
-    def check(cls, raw: bytes, site: Card) -> Voucher:
-        """Return a voucher whose producer is or was a member of a site. Expiry is ignored, because frames outlive identities.
+    def check(cls, raw: bytes) -> Voucher:
+        """Check the signatures of a voucher. The caller must compare its `fingerprint`. It does not expire, as frames do not.
 
-        :raises FrameRejected: if it is malformed, or the site's root did not certify the producer
+        :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
         """
-        reader = Reader(raw)
-        keys = {key_class: reader.take(32) for key_class in "md"}
-        producer = Identity.parse(reader.take(int.from_bytes(reader.take(2))))
-        trust = Trust(site.cluster, site.identity_root, site.grant_root, (raw[reader.at :],))
-        producer.verify(cluster=site.cluster, issuers=trust.issuers(0), now_ms=0)
-        return cls(producer, keys)
+        body = raw[: -BOX_BYTES - SIGNATURE_BYTES]
+        try:
+            said = msgspec.msgpack.decode(body, type=_Statement)
+            address = Address.parse(said.route)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, WiringError):
+            raise FrameRejected("format", "not a voucher") from None
+        issuer = IssuerCertificate.parse(said.certificate)
+        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub, now_ms=0)
+        verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
+        return cls(
+            Trust(issuer.cluster, issuer.root_pub, said.grant_root).fingerprint,
+            address,
+            Identity.parse(said.producer),
+            unpack_vector(said.key_epochs),
+            said.token,
+            dict(zip("md", said.commitments, strict=True)),
+            raw,
+        )
 
-    def key_of(self, key_class: str, address: Address, vector: tuple[int, ...]) -> tuple[bytes, bytes]:
-        """Return (key, commitment), for `Opener.open_stored`."""
-        key = self._keys[key_class]
-        return key, commitment(key_class, address.tokens, vector, key)
+    def open(self, issuer: Issuer, mirror: Address) -> dict[str, bytes]:
+        """Return the keys by class, as a voter of the receiving mesh.
+
+        :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they are not the signed ones
+        """
+        try:
+            both = wrap_suite().decrypt(
+                self.raw[-BOX_BYTES:], issuer.enrol_private, info=DOMAIN + mirror.text.encode()
+            )
+        except (InvalidTag, ValueError):
+            raise FrameRejected("unwrap", f"the voucher is not for {mirror.short} of this mesh") from None
+        keys = {"m": both[:32], "d": both[32:]}
+        for key_class in keys:
+            self.key_of(keys, key_class, self.address, self.vector)
+        return keys
+
+    def forward(self, issuer: Issuer, mirror: Address, voters_pub: bytes) -> bytes:
+        """Return the same statement, with the keys encrypted for the voters of a third mesh. Raises as `open`."""
+        return self.raw[:-BOX_BYTES] + _box(self.open(issuer, mirror), voters_pub, mirror)
+
+    def key_of(
+        self, keys: Mapping[str, bytes], key_class: str, address: Address, vector: Vector
+    ) -> tuple[bytes, bytes]:
+        """Return (key, commitment), for `Opener.open_stored`.
+
+        :raises FrameRejected: with reason `commit` if the voucher is not about that key, route and epoch
+        """
+        key = keys.get(key_class, b"")
+        if commitment(key_class, address.tokens, vector, key) != self.commitments[key_class]:
+            raise FrameRejected("commit", "the voucher names another key")
+        return key, self.commitments[key_class]

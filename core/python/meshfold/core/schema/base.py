@@ -10,7 +10,7 @@ import copy
 import hashlib
 import json
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, cast, get_args
 
 from meshfold.core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
 from meshfold.core.schema.codec import SCALARS, UNFIT, VALUE_BYTES_MAX, Codec, Rows, finite, said
@@ -32,6 +32,7 @@ Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
 Boolean: TypeAlias = bool
 Compress = Literal["never", "safe"]
+MergeRule = Literal["last_writer", "max", "union", "counter"]
 
 
 class Schema(Generic[T]):
@@ -57,7 +58,8 @@ class Schema(Generic[T]):
     :param compress: `safe` lets the mesh compress frames before it seals them. Use it only if no attacker can choose text
         next to secrets in the same frame, because the compressed size would reveal the secrets
     :param codec: encodes and decodes values. None for scalars, which the engine encodes itself
-    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1
+    :param merge: see `merged`
+    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1, or the merge rule does not fit the type
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class Schema(Generic[T]):
         version: int = 1,
         compress: Compress = "never",
         codec: Codec | None = None,
+        merge: MergeRule | None = None,
     ) -> None:
         if type(version) is not int or not 1 <= version < 2**31:
             raise SchemaMismatch(
@@ -77,6 +80,9 @@ class Schema(Generic[T]):
                 expected="1 to 2^31 - 1",
                 found=repr(version),
             )
+        if merge is not None:
+            _check_merge(merge, kind, codec)
+        self.merge: MergeRule | None = merge
         self.kind = kind
         self.name = name
         self.unit = unit
@@ -269,6 +275,31 @@ class Schema(Generic[T]):
         found.upcasters = register(self, self.upcasters, schema, mapper)
         return found
 
+    def merged(self, rule: MergeRule) -> Schema[T]:
+        """Return a copy for a `latest` route whose keys several sites write. `Node.merge` applies the rule.
+
+        The rule is part of the identity, so sites cannot disagree about it.
+
+        >>> Schema.int().merged("counter").merge
+        'counter'
+
+
+        :param rule: `last_writer` by the hybrid clock, the `max` of numbers, the `union` of lists or sets, or `counter`: the sum of
+            the sites' numbers
+        :raises SchemaMismatch: if the rule is unknown, or does not fit the type
+        """
+        found: Schema[T] = Schema(
+            self.kind,
+            name=self.name,
+            unit=self.unit,
+            version=self.version,
+            compress=self.compress,
+            codec=self.codec,
+            merge=rule,
+        )
+        found.upcasters = self.upcasters
+        return found
+
     def upcast(self, identity: Bytes, data: Bytes) -> Bytes:
         """Convert the bytes of an event from the schema with this identity to the present schema.
 
@@ -288,10 +319,12 @@ class Schema(Generic[T]):
         return way.upcast(self, data)
 
     def descriptor(self) -> dict[Text, Any]:
-        """Return the kind, name, version, unit and shape as plain JSON data. The identity is the hash of it."""
+        """Return the kind, name, version, unit, merge rule and shape as plain JSON data. The identity is the hash of it."""
         found: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
         if self.unit is not None:
             found["unit"] = self.unit
+        if self.merge is not None:
+            found["merge"] = self.merge
         if self.codec is not None and self.codec.shape:
             found["shape"] = self.codec.shape
         return found
@@ -381,6 +414,20 @@ class Schema(Generic[T]):
 
     def __repr__(self) -> Text:
         return f"<Schema {self.kind} {self.name} v{self.version} {self.id.hex()}>"
+
+
+def _check_merge(rule: object, kind: str, codec: Codec | None) -> None:
+    is_list = kind == "json" and codec is not None and codec.shape.get("type") == "array"
+    is_number = kind in ("int", "float")
+    if not (
+        rule == "last_writer" or (rule == "union" and is_list) or (rule in ("max", "counter") and is_number)
+    ):
+        raise SchemaMismatch(
+            f"{rule!r} is not a merge rule for this type",
+            fix="use last_writer for any type, max or counter for numbers, union for lists and sets",
+            expected=", ".join(get_args(MergeRule)),
+            found=str(rule)[:80],
+        )
 
 
 def _unfit(kind: str) -> tuple[type[BaseException], ...]:

@@ -9,7 +9,7 @@ from meshfold.core.schema.codec import SCALARS, Codec, Rows, finite
 
 __all__ = ("read_descriptor",)
 
-_KEYS: Final = frozenset(("kind", "name", "version", "unit", "shape"))
+_KEYS: Final = frozenset(("kind", "name", "version", "unit", "shape", "merge"))
 _FAMILIES: Final = ("json", "protobuf", "numpy", "arrow")
 NAME_CHARACTERS_MAX: Final = 256
 
@@ -38,7 +38,14 @@ def read_descriptor(descriptor: Any) -> dict[str, Any]:
     if not fits or not known or (kind in SCALARS.values() and shape):
         raise _refused(descriptor)
     codec = _codec(kind, name, shape) if kind in _FAMILIES else None
-    return {"kind": kind, "name": name, "unit": unit, "version": version, "codec": codec}
+    return {
+        "kind": kind,
+        "name": name,
+        "unit": unit,
+        "version": version,
+        "codec": codec,
+        "merge": descriptor.get("merge"),
+    }
 
 
 def _refused(descriptor: Any) -> SchemaMismatch:

@@ -147,7 +147,7 @@ def issue(
             others = (one for one in caveats if one.kind is not CaveatKind.SINCE_MS)
             limits = (*others, Caveat(CaveatKind.SINCE_MS, (now_ms,)))
         grant = issuer.issue_grant(
-            await _key_of(node, chosen, node_name),
+            await key_of(node, chosen, node_name),
             (Capability(actions, text, limits),),
             not_before_ms=AT_ONCE,
             not_after_ms=now_ms + int(seconds * 1000),
@@ -175,7 +175,7 @@ def issue(
     call.emit(call.run(work), lines)
 
 
-async def _key_of(node: Any, chosen: Context, name: str) -> bytes:
+async def key_of(node: Any, chosen: Context, name: str) -> bytes:
     """Return the public key of a member, as recorded when it joined. A node that was enrolled here may not have started yet.
 
     :raises ConfigError: if there is no such node

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action, ExitCode
-from meshfold.mesh.cli.grants import pattern_of
+from meshfold.mesh.cli.grants import key_of, pattern_of
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.cli.support import parse_duration, say
+from meshfold.mesh.cli.voters import change_policy
 
 if TYPE_CHECKING:
     from meshfold.mesh.context import Context
@@ -26,7 +29,9 @@ Routes = Annotated[
     list[str] | None,
     typer.Option("--route", help="durable routes that leave: a route, OWNER/> or OWNER/FAMILY/>"),
 ]
-Accept = Annotated[list[str] | None, typer.Option("--accept", help="routes that may enter; default: all")]
+Accept = Annotated[
+    list[str] | None, typer.Option("--accept", help="routes that may enter; default: all of that site's own")
+]
 Priority = Annotated[
     list[str] | None, typer.Option("--priority", help="routes that are sent first, in this order")
 ]
@@ -36,6 +41,14 @@ Keep = Annotated[
 ]
 KeepBytes = Annotated[str, typer.Option("--keep-bytes", help="the space for each route")]
 Interval = Annotated[str, typer.Option("--interval", help="the time between two checkpoints")]
+Newest = Annotated[
+    list[str] | None, typer.Option("--newest-first", help="routes whose newest events are sent first")
+]
+Metadata = Annotated[
+    list[str] | None,
+    typer.Option("--metadata-first", help="routes whose metadata is sent ahead of the payloads"),
+]
+Blind = Annotated[bool, typer.Option("--blind", help="this end gets no key, not even for metadata")]
 OtherRelay = Annotated[
     str | None, typer.Option("--relay", help="the relay's URL, instead of the invitation's")
 ]
@@ -54,6 +67,10 @@ def _folders(call: Call, site: str | None) -> list[LinkFolder]:
     return LinkFolder.all(state_dir) if site is None else [LinkFolder(state_dir, site)]
 
 
+def _patterns(texts: list[str] | None) -> tuple[str, ...]:
+    return tuple(pattern_of(text, Action.META_READ) for text in texts or ())
+
+
 def _rules(
     route: Routes,
     accept: Accept,
@@ -62,20 +79,23 @@ def _rules(
     keep: str,
     keep_bytes: str,
     interval: str,
+    newest_first: Newest,
+    metadata_first: Metadata,
+    blind: bool,
 ) -> Rules:
     from meshfold.mesh.sites.rules import Budget, Rules, parse_size
 
-    def patterns(texts: list[str] | None) -> tuple[str, ...]:
-        return tuple(pattern_of(text, Action.META_READ) for text in texts or ())
-
     return Rules(
-        patterns(route),
-        patterns(accept or [">"]),
-        patterns(priority),
+        _patterns(route),
+        _patterns(accept or [">"]),
+        _patterns(priority),
         None if budget is None else Budget.parse(budget),
         parse_duration(keep, "--keep"),
         parse_size(keep_bytes),
         parse_duration(interval, "--interval"),
+        _patterns(newest_first),
+        _patterns(metadata_first),
+        blind,
     )
 
 
@@ -97,6 +117,9 @@ def invite(
     keep: Keep = "30d",
     keep_bytes: KeepBytes = "256MiB",
     interval: Interval = "1s",
+    newest_first: Newest = None,
+    metadata_first: Metadata = None,
+    blind: Blind = False,
 ) -> None:
     """Create this end of a link, and write a token with which one other site can join.
 
@@ -105,16 +128,20 @@ def invite(
     from meshfold.mesh import sites
     from meshfold.mesh.files import write_private
 
-    rules = _rules(route, accept, priority, budget, keep, keep_bytes, interval)
+    rules = _rules(
+        route, accept, priority, budget, keep, keep_bytes, interval, newest_first, metadata_first, blind
+    )
     if out.exists():
         raise ConfigError(f"{out} exists", fix="remove it, or choose another file", item="--out")
     token = sites.invite(_context(call), site, relay, rules, name=name, valid_s=parse_duration(for_, "--for"))
     write_private(out, f"{token}\n".encode())
+    invitation = _folders(call, site)[0].read().invitation
     lines = [
+        f"invitation {invitation}",
         f"at {site}, run: meshfold link join --token-file {out.name}",
         f"here, run: meshfold link run {site}",
     ]
-    call.emit({"site": site, "token_file": str(out)}, lambda _: lines)
+    call.emit({"site": site, "invitation": invitation, "token_file": str(out)}, lambda _: lines)
 
 
 @app.command()
@@ -135,6 +162,9 @@ def join(
     keep: Keep = "30d",
     keep_bytes: KeepBytes = "256MiB",
     interval: Interval = "1s",
+    newest_first: Newest = None,
+    metadata_first: Metadata = None,
+    blind: Blind = False,
 ) -> None:
     """Create this end of the link that another site invites to.
 
@@ -143,10 +173,71 @@ def join(
     from meshfold.mesh import sites
     from meshfold.mesh.files import read_named_text
 
-    rules = _rules(route, accept, priority, budget, keep, keep_bytes, interval)
+    rules = _rules(
+        route, accept, priority, budget, keep, keep_bytes, interval, newest_first, metadata_first, blind
+    )
     token = read_named_text(token_file, TOKEN_BYTES_MAX, "--token-file")
     folder = sites.join(_context(call), token, rules, site=site, relay=relay)
-    call.emit({"site": folder.site}, lambda _: [f"now run: meshfold link run {folder.site}"])
+    invitation = folder.read().invitation
+    lines = [f"invitation {invitation}", f"delete the token, then run: meshfold link run {folder.site}"]
+    call.emit({"site": folder.site, "invitation": invitation}, lambda _: lines)
+
+
+@app.command()
+@on_mesh
+def grant(
+    call: Call,
+    site: Site,
+    invitation: Annotated[str, typer.Argument(help="as `link invite` or `link join` printed it")],
+    route: Routes = None,
+    accept: Annotated[
+        list[str] | None, typer.Option("--accept", help="forwarded routes that may enter: link-SITE/>")
+    ] = None,
+    blind: Blind = False,
+) -> None:
+    """Grant routes to an end that runs on a joined node, or further routes to any end. Run it at a voter.
+
+    Example: meshfold link grant bergen 5d41402abc4b2a76b9719d911017c592 --route 'orders/>'
+    """
+    from meshfold.mesh.cli.issuer_context import issuing_context
+    from meshfold.mesh.enrolment import AuthorityFolder
+    from meshfold.mesh.enrolment.link_grants import link_capabilities
+    from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
+    from meshfold.mesh.sites.names import link_node
+    from meshfold.security import AT_ONCE
+
+    wanted = link_capabilities(invitation, _patterns(route), _patterns(accept), blind=blind)
+    if not wanted or not re.fullmatch("[0-9a-f]{32}", invitation):
+        raise ConfigError(
+            "this needs an invitation of 32 hex digits, and routes",
+            fix="see `meshfold link ls`",
+            item="invitation",
+        )
+    chosen = issuing_context(call.context)
+    assert chosen.authority_dir is not None
+    issuer = AuthorityFolder.open(chosen.authority_dir).issuer
+
+    async def work(node: Any) -> dict[str, Any]:
+        holder, runtime, ids = await key_of(node, chosen, link_node(site)), node.session.runtime, list[str]()
+        for capabilities in wanted:
+            until_ms = runtime.clock.now_ms() + GRANT_MS
+            made = issuer.issue_grant(
+                holder,
+                capabilities,
+                not_before_ms=AT_ONCE,
+                not_after_ms=until_ms,
+                policy_epoch=runtime.policy_epoch,
+            )
+            ids.append(made.hash.hex())
+            await change_policy(
+                node, "grant_issue", {"grant": made.raw.hex()}, lambda found, _: found["id"] == ids[-1]
+            )
+        return {"grants": ids}
+
+    call.emit(
+        replace(call, context=str(chosen.path)).run(work),
+        lambda found: [f"grant {one}" for one in found["grants"]],
+    )
 
 
 @app.command()
@@ -157,6 +248,9 @@ def run(
     relay: OtherRelay = None,
     relay_creds: Annotated[
         Path | None, typer.Option("--relay-creds", help="creds file for the relay")
+    ] = None,
+    listen: Annotated[
+        str | None, typer.Option("--listen", help="HOST:PORT on which the other site connects directly")
     ] = None,
 ) -> None:
     """Run this end of a link until it is stopped. It resumes where it was.
@@ -187,10 +281,14 @@ def run(
         with contextlib.suppress(asyncio.CancelledError):
             async with node:
                 say(f"the link to {site} runs; `meshfold link ls` shows its progress")
-                await sites.run_link(node, site, relay=relay, login=login)
+                await sites.run_link(node, site, relay=relay, login=login, listen=listen)
 
     asyncio.run(work())
     call.emit({"links": [sites.status(folder)]}, _status_lines)
+
+
+def _lane(row: dict[str, Any]) -> str:
+    return f"{row['route']} (metadata)" if row["metadata"] else str(row["route"])
 
 
 def _status_lines(document: dict[str, Any]) -> list[str]:
@@ -204,10 +302,11 @@ def _status_lines(document: dict[str, Any]) -> list[str]:
         lines += [
             f"{link['site']}: {link['state']}",
             f"  fingerprint {link['fingerprint'] or 'not known yet'}, ours {link['own_fingerprint']}",
+            f"  invitation {link['invitation']}" + ", blind" * link["blind"],
             f"  bytes: {link['sent_bytes']:,} sent ({link['repair_bytes']:,} repairs), {link['received_bytes']:,} received{budget}",
         ]
         lines += [
-            f"  {row['direction']:<3} {row['route']}: {row['delivered']:,} delivered, {row['backlog']:,} backlog,"
+            f"  {row['direction']:<3} {_lane(row)}: {row['delivered']:,} delivered, {row['backlog']:,} backlog,"
             f" {row['missed'] + row['skipped']:,} missed, lag {row['lag_s']:.1f} s"
             + (f"; {row['refused']}" if row["refused"] else "")
             for row in link["routes"]
@@ -240,7 +339,7 @@ def _verify_lines(document: dict[str, Any]) -> list[str]:
             ours, theirs = row["ours"], row["theirs"]
             when = f"as of {utc(theirs['received_ms'])}" if theirs["received_ms"] else "no checkpoint yet"
             lines += [
-                f"{link['site']} {row['direction']} {row['route']}: {row['result']}",
+                f"{link['site']} {row['direction']} {_lane(row)}: {row['result']}",
                 f"  here  {ours['digest'][:16]} {ours['events']:,} events, {row['missed']:,} missed",
                 f"  there {theirs['digest'][:16]} {theirs['events']:,} events, {when}",
             ]

@@ -67,6 +67,8 @@ class StoredBatch:
     previous_seq: int = 0
     #: whether later events of its incarnation came first
     late: bool = False
+    #: the hybrid clock of its writer when it was sealed
+    hlc: int = 0
 
     @property
     def last_seq(self) -> int:
@@ -161,6 +163,8 @@ class Follower:
         #: events that were skipped because the reader had them, and because their keys do not exist
         self.duplicates = 0
         self.unreadable = 0
+        #: why events are missing before the last batch, unless they have expired here
+        self.loss_reason = "link_loss"
 
     def _action(self, route: Route[Any]) -> Action:
         runtime = self._runtime
@@ -325,7 +329,7 @@ class Follower:
         seen.add(1 if self.position.since_ns and not highest else first, last)
         seen.entry_seq = entry.seq
         missed = max(0, first - highest - 1) if highest else 0
-        return StoredBatch(*fields, known, missed, previous_seq, last < highest)
+        return StoredBatch(*fields, known, missed, previous_seq, last < highest, header.hlc)
 
     def __aiter__(self) -> Self:
         return self

@@ -156,7 +156,8 @@ class HistoryRead(DurableRead):
             state = await self._log.state(self.route)
             if state is not None and state.expired_seq > batch.previous_seq:
                 return "expired"
-        return "link_loss"
+        assert self._follower is not None
+        return self._follower.loss_reason
 
     def notes(self, *, final: bool = False) -> dict[str, bytes]:
         """The position, to be written. There is none before `since` was found."""

@@ -25,6 +25,7 @@ from meshfold.mesh.durable.outgoing import DurableShare
 from meshfold.mesh.durable.payloads import StoredPayloads
 from meshfold.mesh.durable.source import Source
 from meshfold.mesh.durable.writer import RouteWriter
+from meshfold.mesh.enrolment.link_grants import carries
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
@@ -54,6 +55,7 @@ class DurableRoutes:
         self.committer = Committer(runtime, LocalStore(runtime.store.restart_state.folder / FILE))
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
+        self._merges: dict[str, Bridge] = {}
         handlers.answers("durable_acknowledge", self._acknowledge)
 
     def share(
@@ -141,6 +143,13 @@ class DurableRoutes:
                 sums.setdefault(writer.route.text, Counter()).update(writer.counters)
         return [{"route": route, **counters} for route, counters in sums.items()]
 
+    def merge(self, into: Route[Any], create: Callable[[], Bridge]) -> Bridge:
+        """Create the bridge that merges into a route. See `Node.merge`."""
+        if (known := self._merges.get(into.address)) is not None and known.state != "closed":
+            raise _in_use(into, "merged")
+        bridge = self._merges[into.address] = create()
+        return bridge
+
     def _require_folder(self, route: Route[Any]) -> None:
         if self._runtime.start_record is None:
             raise WiringError(
@@ -152,16 +161,18 @@ class DurableRoutes:
     async def _acknowledge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         query = from_document(args, Acknowledge)
         # A reader of metadata does not have the events.
-        allowed = self._runtime.book.decide(
-            sender.tag, Action.PAYLOAD_OPEN, Address.parse(query.route)
-        ).allowed
+        book, address = self._runtime.book, Address.parse(query.route)
+        allowed = (
+            carries(book.grants_of(sender.tag), address.text)
+            or book.decide(sender.tag, Action.PAYLOAD_OPEN, address).allowed
+        )
         if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
             self._shares[query.route].acknowledged(query.level, query.seq)
         return {}
 
     async def close(self) -> None:
         """Close the readers, then store what they caused, then close the file."""
-        for bridges in (self._reads, self._shares):
+        for bridges in (self._merges, self._reads, self._shares):
             await asyncio.gather(*(bridge.close() for bridge in bridges.values()))
         await self.committer.close()
 

@@ -21,7 +21,7 @@ __all__ = ("FENCE", "Part", "Values")
 
 #: Bytes of values in one part of a snapshot, each counted with `ROW_BYTES` more.
 PART_BYTES: Final = 384 * 1024
-ROW_BYTES: Final = 48
+ROW_BYTES: Final = 57
 
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
@@ -33,6 +33,7 @@ class _Row(msgspec.Struct, array_like=True):
     seq: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
     schema_id: _Tag
     meta: bytes
+    hlc: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class Part(msgspec.Struct, array_like=True):
@@ -120,7 +121,9 @@ class Values:
         for key, (seq, meta, payload) in sorted(rows.items(), key=lambda row: row[1][0]):
             known = self._keys.pop(key, [])
             others = [one for one in known if (one.producer, one.incarnation) != ids]
-            value = _value(batch, _Row(key, *ids, seq, batch.schema_id, meta), batch.payload and payload)
+            value = _value(
+                batch, _Row(key, *ids, seq, batch.schema_id, meta, batch.hlc), batch.payload and payload
+            )
             if not batch.late:
                 known = [*others, value]
             elif len(others) == len(known):
@@ -160,7 +163,9 @@ class Values:
                 more = ROW_BYTES + len(key or "") + len(one.meta) + len(one.payload or b"")
                 if size and size + more > PART_BYTES:
                     groups, size = [*groups, []], 0
-                row = _Row(key, one.producer, one.incarnation, one.first_seq, one.schema_id, one.meta)
+                row = _Row(
+                    key, one.producer, one.incarnation, one.first_seq, one.schema_id, one.meta, one.hlc
+                )
                 groups[-1].append((row, one.payload or b""))
                 size += more
         encode = msgspec.msgpack.encode
@@ -178,9 +183,11 @@ class Values:
 def _value(batch: StoredBatch, row: _Row, payload: bytes | None) -> StoredBatch:
     ids = batch.sender, row.producer, row.incarnation
     return StoredBatch(
-        batch.seq, batch.route, *ids, row.seq, 1, row.schema_id, row.meta, payload, batch.token
+        batch.seq, batch.route, *ids, row.seq, 1, row.schema_id, row.meta, payload, batch.token, hlc=row.hlc
     )
 
 
-def _writer(batch: StoredBatch) -> tuple[bytes, int, bytes]:
-    return batch.source, batch.token, batch.schema_id
+def _writer(batch: StoredBatch) -> tuple[bytes, int, bytes, int]:
+    # Only one merge rule needs the clock of each value.
+    hlc = batch.hlc if batch.route.schema.merge == "last_writer" else 0
+    return batch.source, batch.token, batch.schema_id, hlc

@@ -14,16 +14,17 @@ from collections.abc import Callable
 from typing import Any
 
 from meshfold.core import Address, Event, event_document
-from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
+from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.lineage import DEPTH_MAX, LineageWalk, filter_causes
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.flow_totals import totals_of
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
+from meshfold.mesh.node.producers import Producers
 from meshfold.mesh.node.short_values import short_event
-from meshfold.mesh.node.why import DEPTH_MAX, LineageWalk, unknown_event
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -34,9 +35,6 @@ from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Identity
 
 __all__ = ("NodeHandlers",)
-
-#: Timeout of the query to the next node of a `why`, in seconds.
-WHY_ASK_S = 2.0
 
 
 class NodeHandlers:
@@ -56,10 +54,9 @@ class NodeHandlers:
         failover: Failover,
     ) -> None:
         self._runtime = runtime
-        self._requester = requester
+        self.producers = Producers(runtime, requester, discovery)
         self._bridges = bridges
         self._receiver = receiver
-        self._discovery = discovery
         self._clock_check = clock_check
         self._voter = voter
         self._metrics = metrics
@@ -273,34 +270,16 @@ class NodeHandlers:
     async def why(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `why`: the causes of an event on all nodes, without those of routes whose metadata the sender may not read."""
         self._require_any_grant(sender)
-        tree = await self.causes(str(args.get("event", "")), int(args.get("depth", DEPTH_MAX)))
-        return self._filtered(sender, tree)
-
-    def _filtered(self, sender: Identity, tree: dict[str, Any]) -> dict[str, Any]:
-        route = tree["route"]
-        if route is not None and not self._may(sender, Action.META_READ, Address.parse(route)):
-            return unknown_event(tree["event"], "")
-        return {**tree, "causes": [self._filtered(sender, cause) for cause in tree["causes"]]}
+        tree = await self.causes(str(args.get("event", "")), depth := int(args.get("depth", DEPTH_MAX)))
+        if args.get("sites") and self._runtime.is_ours(sender) and not tree["route"]:
+            # The end of a link passes on the query of another site.
+            await self.producers.complete(tree, self.causes, depth)
+        return filter_causes(tree, self._may_read(sender))
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> dict[str, Any]:
         """Return the tree of causes, beginning at this node. See `LineageWalk.walk`."""
-        directory = self._runtime.directory
-        return await LineageWalk(self._failover.graphs(), directory.name_of, self._ask_why).walk(event, depth)
-
-    async def _ask_why(self, producer: bytes, event: str, depth: int) -> dict[str, Any] | None:
-        directory = self._runtime.directory
-        try:
-            identity = directory.lookup(producer)
-            if identity is None or not directory.alive(producer):
-                identity = await self._discovery.find(id=producer.hex())
-            if identity is None:
-                return None
-            args = {"event": event, "depth": depth}
-            answer = await self._requester.ask(identity, "why", args, WHY_ASK_S)
-        except MeshfoldError:
-            return None
-        # A producer that no longer retains the event still knows its route.
-        return answer if answer["known"] or answer["route"] else None
+        name_of = self._runtime.directory.name_of
+        return await LineageWalk(self._failover.graphs(), name_of, self.producers.ask).walk(event, depth)
 
     async def trace(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `trace`: the recorded spans of a trace, named by its id, or the newest of an event or a route."""

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -291,8 +291,8 @@ class Node:
         :param name: saves the position in this node's folder; a reader with that name resumes there
         :param since: where a reader without a saved position begins: at the `first` (default) or `last` stored event, at the first
             one with at least this sequence number, or at what the broker stored from this time on
-        :param site: reads the route of that site, as a link has brought it here, and checks the producer's signature. It needs
-            META_READ and PAYLOAD_OPEN on `link-SITE/OWNER/>`. With `SITE@FINGERPRINT` only that mesh's producers are accepted
+        :param site: reads the route of that site, as a link has brought it here, and checks the producer's signature. The
+            grants on `link-SITE/OWNER/>` apply. With `SITE@FINGERPRINT` only that mesh's producers are accepted
         :raises ConfigError: if `site` is not a valid name
         :raises GrantDenied: if this node holds no grant with META_READ on the route
         :raises WiringError: if an option does not fit the contract, or this node reads the route with other options
@@ -306,8 +306,25 @@ class Node:
         if site is not None:
             from meshfold.mesh.sites.reader import SiteSource
 
-            source = SiteSource(session.runtime, session.policy_sync, session.durable.log, r, site)
+            source = SiteSource(session, r, site)
         return session.durable.read(r, options, source)
+
+    def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
+        """Read the `latest` route `r` of several sites, and publish one value for each key on `into`, in this graph.
+
+        The rule of `Schema.merged` decides. Without one, the first of `sites` that has a value owns the key. Nodes that have the same
+        events get the same values, in whichever order they arrived. If another value lost, the result is tainted COHERENCE_CONFLICT,
+        and this node's audit log names the losing event. Nothing stored is changed. Changes that follow each other quickly are coalesced.
+
+        :param sites: names as in `read`; None is this site
+        :raises ConfigError: if a name is invalid
+        :raises GrantDenied: if this node may not open the route of one of the sites
+        :raises WiringError: if there is no site or one twice, or `into` is `r` or has a merge already
+        """
+        from meshfold.mesh.sites.merge import Merge
+
+        session = self._running()
+        return session.durable.merge(into, lambda: Merge(session, r, sites, into))
 
     def request(
         self,
@@ -530,7 +547,7 @@ class Node:
         return self._reply(self._query(command, node, timeout, args))
 
     def why(self, event_id: str) -> Reply[dict[str, Any]]:
-        """The causes of an event on all nodes, as a tree of event, route, node, operator, taints and causes.
+        """The causes of an event on all nodes and linked sites, as a tree of event, route, node, operator, taints and causes.
 
         If `known` is false, no node that answered remembers the event, and `silent` has the nodes that did not answer.
 
@@ -547,6 +564,10 @@ class Node:
         return self._reply(self._audit_flow(values))
 
     async def _why(self, event_id: str) -> dict[str, Any]:
+        handlers = self._running().handlers
+        return await handlers.producers.complete(await self._why_here(event_id), handlers.causes)
+
+    async def _why_here(self, event_id: str) -> dict[str, Any]:
         found = await self._running().handlers.causes(event_id)
         if found["known"]:
             return found

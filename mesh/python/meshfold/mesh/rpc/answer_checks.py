@@ -17,7 +17,7 @@ from meshfold.core.model.registry import Action
 from meshfold.core.query import COMMANDS
 from meshfold.security import GrantBook, Identity
 
-__all__ = ("ABOUT_ROUTES", "FORMS", "check_answer")
+__all__ = ("ABOUT_ROUTES", "FORMS", "check_answer", "check_form")
 
 #: Maximum depth of nested causes. `why` itself follows fewer.
 CAUSES_DEPTH_MAX: Final = 64
@@ -130,6 +130,28 @@ class _Why(TypedDict):
     causes: list[_Why]
 
 
+class _LinkRoute(TypedDict):
+    route: str
+    direction: Literal["in", "out"]
+    mirror: str | None
+    delivered: int
+    backlog: int
+    lag_s: float
+    missed: int
+    refused: str
+
+
+class _Link(TypedDict):
+    site: str
+    state: Literal["waiting", "away", "blocked", "behind", "current"]
+    heard_ms: int
+    sent_bytes: int
+    received_bytes: int
+    repair_bytes: int
+    problems: dict[str, str]
+    routes: list[_LinkRoute]
+
+
 class _Span(TypedDict):
     service: str
     name: str
@@ -222,6 +244,8 @@ FORMS: Final[dict[str, Any]] = {
     "flow": _Flow,
     "latest": _Latest,
     "why": _Why,
+    "site_why": _Why,
+    "link": _Link,
     "trace": _Trace,
     "vitals": _Vitals,
     "audit": _Audit,
@@ -242,7 +266,7 @@ _ROWS: Final[dict[str, tuple[tuple[str, str], ...]]] = {
 }
 _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _READING}
 #: Queries whose answers contain the grants of the sender.
-ABOUT_ROUTES: Final = frozenset((*_ROWS, "latest", "why"))
+ABOUT_ROUTES: Final = frozenset((*_ROWS, "latest", "why", "site_why"))
 
 
 def check_answer(command: str, document: dict[str, Any], sender: Identity, book: GrantBook) -> dict[str, Any]:
@@ -251,20 +275,12 @@ def check_answer(command: str, document: dict[str, Any], sender: Identity, book:
     :raises FrameRejected: with reason `format` if it does not have the form of its command, `member` if it names another node as its
         sender, or `grant` if it is about a route for which its sender has no grant
     """
-    form = FORMS.get(command)
-    if form is None:
+    if command not in FORMS:
         return document
-    try:
-        msgspec.convert(document, form)
-    except (msgspec.ValidationError, RecursionError) as error:
-        raise FrameRejected(
-            "format", f"{sender.name} sent an invalid answer to `{command}`: {error}"
-        ) from None
+    check_form(command, document, sender.name)
     _check_sender(command, document, sender)
-    if command == "why":
-        _check_depth(document, sender)
-    if command in ("why", "latest"):
-        named = document["route"] if command == "why" else (document["event"] or {}).get("route")
+    if command in ("why", "site_why", "latest"):
+        named = (document["event"] or {}).get("route") if command == "latest" else document["route"]
         if named is not None and not _has_grant(book, sender, named, _ANY):
             raise FrameRejected("grant", f"{sender.name} holds no grant for {named[:200]}")
         return document
@@ -273,6 +289,20 @@ def check_answer(command: str, document: dict[str, Any], sender: Identity, book:
         for name, field in _ROWS.get(command, ())
     }
     return {**document, **kept}
+
+
+def check_form(command: str, document: Any, sender: str) -> None:
+    """Return if an answer has the form of its command.
+
+    :raises FrameRejected: with reason `format` if it does not
+    """
+    form = FORMS[command]
+    try:
+        msgspec.convert(document, form)
+    except (msgspec.ValidationError, RecursionError) as error:
+        raise FrameRejected("format", f"{sender} sent an invalid answer to `{command}`: {error}") from None
+    if form is _Why:
+        _check_depth(document, sender)
 
 
 def _needed(command: str, row: Mapping[str, Any]) -> Iterable[Action]:
@@ -301,10 +331,10 @@ def _check_sender(command: str, document: Mapping[str, Any], sender: Identity) -
         raise FrameRejected("member", f"{sender.name} answers `{command}` as another node")
 
 
-def _check_depth(tree: Mapping[str, Any], sender: Identity) -> None:
+def _check_depth(tree: Mapping[str, Any], sender: str) -> None:
     level = [tree]
     for _ in range(CAUSES_DEPTH_MAX):
         level = [cause for one in level for cause in one["causes"]]
         if not level:
             return
-    raise FrameRejected("format", f"{sender.name} sent causes that are nested too deeply")
+    raise FrameRejected("format", f"{sender} sent causes that are nested too deeply")

@@ -18,6 +18,8 @@ from msgspec import structs
 
 __all__ = ("Directory", "Member")
 
+#: Producers of other sites whose names are remembered.
+FOREIGN_MAX = 4096
 #: Seconds between two heartbeats. A member that missed five of them counts as gone.
 HEARTBEAT_S = 0.5
 MEMBER_TIMEOUT_S = 2.5
@@ -57,6 +59,7 @@ class Directory:
     """
 
     def __init__(self, trust: Trust, clock: HybridClock) -> None:
+        self._foreign: dict[bytes, str] = {}
         self.trust = trust
         self._clock = clock
         self._identities: dict[bytes, Identity] = {}
@@ -161,10 +164,16 @@ class Directory:
         """Return the identity with this tag, if it is known."""
         return self._identities.get(tag)
 
+    def note_foreign(self, producer: Identity, site: str) -> None:
+        """Remember the name of a producer of another site. It does not become a member."""
+        self._foreign[producer.tag] = f"{producer.name}@{site}"
+        if len(self._foreign) > FOREIGN_MAX:
+            del self._foreign[next(iter(self._foreign))]
+
     def name_of(self, tag: bytes) -> str:
         """Return the name of a node, or the hex of its tag if it is not known."""
         identity = self._identities.get(tag)
-        return identity.name if identity is not None else tag.hex()
+        return identity.name if identity is not None else self._foreign.get(tag, tag.hex())
 
     def by_name(self, name: str, revoked: frozenset[bytes]) -> Identity | None:
         """Return the member with this name whose key is not among the revoked ones.

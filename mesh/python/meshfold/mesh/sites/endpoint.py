@@ -11,6 +11,8 @@ from meshfold.core.errors import FrameRejected
 from meshfold.mesh.sites.journal import LANES_MAX, Journal
 from meshfold.mesh.sites.messages import (
     WINDOW_BYTES,
+    Answer,
+    Ask,
     Data,
     Message,
     Offer,
@@ -20,8 +22,9 @@ from meshfold.mesh.sites.messages import (
     decode,
     encode,
 )
+from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.receiver import Receiver
-from meshfold.mesh.sites.rules import Rules
+from meshfold.mesh.sites.rules import ORDINARY, Budget, Rules
 from meshfold.mesh.sites.sender import Sender
 from meshfold.security.tunnel import HELLO, Tunnel, check_statement
 
@@ -32,9 +35,10 @@ PING_INTERVALS: Final = 10
 SILENT_INTERVALS: Final = 30
 #: Hellos that are answered in `PING_INTERVALS`, so that replayed ones cannot use up the budget.
 GREETINGS_MAX: Final = 8
-#: Replies that wait for `poll`.
+#: Replies that wait for `poll`, and queries that wait to be taken.
 REPLIES_MAX: Final = 4 * LANES_MAX
-#: The part of the budget and of the window that routes without priority may use, if others have priority.
+QUERIES_MAX: Final = 64
+#: The part of the budget and of the window that routes without priority may use, if others have it or metadata goes first.
 ORDINARY_SHARE: Final = 0.8
 
 
@@ -69,12 +73,14 @@ class Endpoint:
         self._out: list[bytes] = []
         self._greeted_ms: deque[int] = deque(maxlen=GREETINGS_MAX)
         self._prune_ms = 0
+        #: queries and answers that have arrived
+        self.queries: deque[Ask | Answer] = deque(maxlen=QUERIES_MAX)
         self._begin()
 
     def _begin(self) -> None:
         """Assume nothing about the other end: it may have started with another journal."""
         self._senders: dict[str, Sender] = {}
-        self._receiver = Receiver(self._journal, self._rules.keep_bytes, self._refusal)
+        self._receiver = Receiver(self._journal, self._rules, self._refusal)
         self._present_until_ms = self._call_ms = self._calls = 0
 
     def receive(self, message: bytes, now: Now) -> None:
@@ -87,7 +93,7 @@ class Endpoint:
                 return
             self._take(decode(self._tunnel.open(message)), now)
         except FrameRejected as error:
-            self._totals.rejected[error.reason] = self._totals.rejected.get(error.reason, 0) + 1
+            self._totals.reject(error.reason)
             return
         self._totals.received_bytes += len(message)
         self._totals.heard_ms, self._calls = now.wall_ms, 0
@@ -110,6 +116,8 @@ class Endpoint:
             self._receiver.take(message, now.wall_ms)
         elif isinstance(message, Signed):
             self._take_checkpoint(message.statement, now)
+        elif isinstance(message, Ask | Answer):
+            self.queries.append(message)
         elif not isinstance(message, Ping):
             raise FrameRejected("unsigned", "a checkpoint without a signature")
         elif not message.answer:
@@ -126,6 +134,24 @@ class Endpoint:
                     sender.take(checkpoint, statement, now.wall_ms)
         else:
             raise FrameRejected("kind", "a statement that is not a checkpoint")
+
+    def post(self, message: Ask | Answer, now: Now) -> bool:
+        """Send a query or an answer with the next `poll`. Return False if the other end is away or the budget is spent."""
+        possible = (
+            now.mono_ms < self._present_until_ms
+            and len(self._out) < QUERIES_MAX
+            and self._affords(ORDINARY_SHARE)
+        )
+        if possible:
+            self._send(message)
+        return possible
+
+    @property
+    def _budget(self) -> Budget | None:
+        return self._rules.budget or self._totals.their_budget
+
+    def _affords(self, share: float) -> bool:
+        return self._budget is None or self._totals.spent_bytes < share * self._budget.size_bytes
 
     def poll(self, now: Now, *, online: bool = True) -> list[bytes]:
         """Commit the journal, and return the messages to send. Call it after changes, and at least once in each interval.
@@ -159,7 +185,7 @@ class Endpoint:
         return out
 
     def _renew_budget(self, now: Now) -> None:
-        budget, totals = self._rules.budget, self._totals
+        budget, totals = self._budget, self._totals
         if budget is None:
             totals.spent_bytes = 0
         elif (period := now.wall_ms // 1000 // budget.period_s) != totals.period:
@@ -170,20 +196,20 @@ class Endpoint:
     def _allowed_senders(self) -> list[Sender]:
         for route, lane in self._journal.outgoing.items():
             if route not in self._senders:
-                self._senders[route] = Sender(self._journal, lane, self._new_id)
+                self._senders[route] = Sender(self._journal, lane, self._rules, self._new_id)
         return [sender for route, sender in self._senders.items() if self._may_leave(route)]
 
     def _send_parcels(self, senders: list[Sender]) -> None:
-        """Send by priority. Lanes of the same priority take turns."""
-        rules, totals = self._rules, self._totals
-        in_flight = sum(sender.in_flight_bytes for sender in senders)
+        """Send by priority, and metadata first within one. Equal lanes take turns."""
+        totals, in_flight = self._totals, sum(sender.in_flight_bytes for sender in senders)
+        default = ORDINARY if self._rules.metadata_first else 0
 
-        def rank_of(sender: Sender) -> int:
-            return rules.rank(sender.lane.route)
+        def rank_of(sender: Sender) -> tuple[int, bool]:
+            return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
 
-        for rank, equals in groupby(sorted(senders, key=rank_of), rank_of):
-            share, turns = ORDINARY_SHARE if 0 < rank == len(rules.priority) else 1, deque(equals)
-            while turns and (rules.budget is None or totals.spent_bytes < share * rules.budget.size_bytes):
+        for (rank, payloads), equals in groupby(sorted(senders, key=rank_of), rank_of):
+            share, turns = ORDINARY_SHARE if rank == ORDINARY and payloads else 1, deque(equals)
+            while turns and self._affords(share):
                 sender = turns.popleft()
                 if (found := sender.next(room=in_flight < share * WINDOW_BYTES)) is None:
                     continue
@@ -205,5 +231,5 @@ class Endpoint:
     def _emit(self, message: bytes) -> int:
         self._out.append(message)
         self._totals.sent_bytes += len(message)
-        self._totals.spent_bytes += len(message) if self._rules.budget else 0
+        self._totals.spent_bytes += len(message) if self._budget else 0
         return len(message)

@@ -11,6 +11,7 @@ from meshfold.mesh.files import read_named, write_private
 from meshfold.mesh.folders import FolderLock
 from meshfold.mesh.sites.names import link_node
 from meshfold.mesh.sites.rules import Rules
+from meshfold.security.recipient import Recipient
 from meshfold.security.tunnel import Card
 
 __all__ = ("LinkFolder", "Settings")
@@ -30,6 +31,14 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True):
     theirs: Card | None
     #: when the invitation ends; None at the site that was invited
     invited_until_ms: int | None
+    #: the `Recipient` records of both meshes; theirs is empty until the invited site has connected
+    our_voters: bytes
+    their_voters: bytes
+
+    @property
+    def invitation(self) -> str:
+        """What the link's grants name. It is not secret."""
+        return Recipient.check(self.our_voters).invitation
 
     def __repr__(self) -> str:
         return "Settings(REDACTED)"

@@ -3,31 +3,47 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 from collections.abc import Callable
 
 from meshfold.core import Route
-from meshfold.mesh.durable import DurableLog, Origin, Retention, Sections
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.durable import DurableLog, Origin, Retention
 from meshfold.mesh.sites.journal import Journal, Lane
-from meshfold.mesh.sites.messages import encode
+from meshfold.mesh.sites.mirror import wrap
+from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.rules import Rules
-from meshfold.security.tunnel import Card
 
 __all__ = ("Importer",)
 
 
 class Importer:
-    """One route that enters. Each parcel is one batch of its mirror, with the voucher in the payload section."""
+    """One lane that enters. Each parcel is one batch of its mirror.
+
+    :param fingerprint: see `Mirrored`
+    """
 
     def __init__(
-        self, log: DurableLog, journal: Journal, lane: Lane, mirror: Route[bytes], rules: Rules, site: Card
+        self,
+        log: DurableLog,
+        journal: Journal,
+        lane: Lane,
+        mirror: Route[bytes],
+        rules: Rules,
+        fingerprint: str,
     ) -> None:
         self._log, self._journal, self._lane = log, journal, lane
-        self._mirror, self._rules, self._site = mirror, rules, site
+        self.mirror, self._rules, self._fingerprint = mirror, rules, fingerprint
         #: set it when the lane has new parcels
-        self.arrived = asyncio.Event()
+        self.wake = asyncio.Event()
+        self._declared = False
+
+    def check(self, generation: str) -> None:
+        """Store the journal again if the stream has another generation."""
+        if self._lane.place != generation.encode():
+            self._declared = False
+            self.wake.set()
 
     async def run(self, working: Callable[[], None]) -> None:
         """Store until cancelled. Raises as `DurableLog.declare` and `DurableLog.append`.
@@ -37,27 +53,36 @@ class Importer:
         lane, rules = self._lane, self._rules
         retention = Retention(None if lane.latest else rules.keep_s, rules.keep_bytes)
         while True:
-            generation = (await self._log.declare(self._mirror, "at_least_once", retention)).generation
+            generation = (await self._log.declare(self.mirror, "at_least_once", retention)).generation
             if lane.place != generation.encode():
                 self._journal.totals.refills += bool(lane.place)
-                lane.place, lane.done = generation.encode(), lane.floor.parcels
-            await self._store(generation, working)
+                self._journal.store_again(lane)
+            lane.place, self._declared = generation.encode(), True
+            await self._store(working)
 
-    async def _store(self, generation: str, working: Callable[[], None]) -> None:
-        """Return when the broker has lost data."""
-        lane = self._lane
+    async def _store(self, working: Callable[[], None]) -> None:
+        lane, journal, payloads = self._lane, self._journal, not self._lane.route.endswith(METADATA)
         # Readers detect duplicates by the original frames, so the batches of a mirror only need numbers that are new.
         origin, numbers = Origin.logical(b"link", os.urandom(8)), itertools.count(1)
-        while await self._log.generation(self._mirror) == generation:
-            if lane.done < lane.head.parcels:
-                parcel = encode(self._journal.parcel(lane, lane.done + 1))
-                await self._log.append(
-                    self._mirror, Sections(next(numbers), 1, encode(self._site), parcel), origin=origin
+        while self._declared:
+            number, chain = journal.unstored(lane), lane.id
+            if number is None:
+                working()
+                self.wake.clear()
+                await self.wake.wait()
+                continue
+            try:
+                batch = wrap(
+                    next(numbers),
+                    journal.parcel(lane, number),
+                    self._fingerprint,
+                    payloads=payloads,
+                    after_gap=bool(lane.gaps) and number == lane.done + 1,
                 )
-                lane.done += 1
+            except FrameRejected as error:
+                journal.totals.reject(error.reason)
             else:
-                self.arrived.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(self._rules.interval_s):
-                        await self.arrived.wait()
+                await self._log.append(self.mirror, batch, origin=origin)
+            if chain == lane.id:
+                journal.stored(lane, number)
             working()

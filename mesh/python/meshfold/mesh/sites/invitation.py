@@ -3,38 +3,42 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import os
 import time
+from collections.abc import Generator
 from typing import Annotated, Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.core.model.registry import Action
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment import MemberFolder, enrol_locally
+from meshfold.mesh.enrolment.link_grants import link_capabilities
 from meshfold.mesh.enrolment.local_enrolment import IDENTITY_MS, grant_locally
 from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.names import link_node
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.transport.nats import check_urls
-from meshfold.security import Capability, Caveat, CaveatKind
+from meshfold.security import IssuerCertificate
+from meshfold.security.recipient import Recipient
 from meshfold.security.tunnel import Card
 
 __all__ = ("invite", "join")
 
 PREFIX: Final = "mflink1-"
 CHECK_BYTES: Final = 4
-#: A link may be away during any number of key rotations.
-_READING: Final = Action.META_READ | Action.PAYLOAD_OPEN | Action.REPLAY_READ
-_ALL_EPOCHS: Final = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)
+_Secret = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
 class _Token(msgspec.Struct, array_like=True):
     site: str
     relay: str
-    secret: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    secret: _Secret
+    #: signs the recipients; neither end keeps it
+    key: _Secret
     card: Card
+    voters: bytes
     until_ms: int
 
     def encode(self) -> str:
@@ -72,10 +76,12 @@ def invite(
     :raises ConfigError: if a name or the URL is invalid, the link exists, or this folder cannot run its node
     :raises OSError: if the folder cannot be written
     """
-    name, secret, until_ms = name or context.mesh, os.urandom(32), int((time.time() + valid_s) * 1000)
+    name, key = name or context.mesh, os.urandom(32)
     link_node(name)
-    card = _create(context, LinkFolder(context.state_dir, site), relay, rules, secret, None, until_ms)
-    return _Token(name, relay, secret, card, until_ms).encode()
+    folder, until_ms = LinkFolder(context.state_dir, site), int((time.time() + valid_s) * 1000)
+    with _creating(context, folder, relay, rules, key) as (card, voters):
+        folder.write(Settings(relay, rules, secret := os.urandom(32), card, None, until_ms, voters, b""))
+    return _Token(name, relay, secret, key, card, voters, until_ms).encode()
 
 
 def join(
@@ -96,19 +102,16 @@ def join(
             "the token has expired", fix="invite again, or set this machine's clock", item="token"
         )
     folder = LinkFolder(context.state_dir, site or found.site)
-    _create(context, folder, relay or found.relay, rules, found.secret, found.card, None)
+    with _creating(context, folder, relay := relay or found.relay, rules, found.key) as (card, voters):
+        folder.write(Settings(relay, rules, found.secret, card, found.card, None, voters, found.voters))
     return folder
 
 
-def _create(
-    context: Context,
-    folder: LinkFolder,
-    relay: str,
-    rules: Rules,
-    secret: bytes,
-    theirs: Card | None,
-    until_ms: int | None,
-) -> Card:
+@contextlib.contextmanager
+def _creating(
+    context: Context, folder: LinkFolder, relay: str, rules: Rules, key: bytes
+) -> Generator[tuple[Card, bytes]]:
+    """Lock the folder of a new end, and yield its card and the record of this mesh's voters."""
     check_urls(relay)
     folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     with folder.lock():
@@ -117,22 +120,22 @@ def _create(
                 f"choose another name, or remove {folder.path} at this site and its counterpart at the other"
             )
             raise ConfigError(f"there is a link to {folder.site} already", fix=fix, item=folder.site)
-        card = _enrol(context, folder.node, rules)
-        folder.write(Settings(relay, rules, secret, card, theirs, until_ms))
-    return card
+        yield _enrol(context, folder, rules, key)
 
 
-def _enrol(context: Context, node: str, rules: Rules) -> Card:
-    now_ms = time.time_ns() // 1_000_000
+def _enrol(context: Context, folder: LinkFolder, rules: Rules, key: bytes) -> tuple[Card, bytes]:
+    node, now_ms = folder.node, time.time_ns() // 1_000_000
     if context.member == node:
         enrolment = MemberFolder.open(context.state_dir).enrolment()
     elif context.authority_dir is not None:
         enrolment = enrol_locally(context, node, now_ms)
-        # One grant for each pattern, so that each can be revoked alone.
-        for pattern in rules.routes:
-            grant_locally(context, node, (Capability(_READING, pattern, _ALL_EPOCHS),), now_ms, IDENTITY_MS)
     else:
         fix = f"run it at a voter, or in the folder of a node that joined as {node}"
         raise ConfigError(f"{context.member} cannot run this link", fix=fix, item=node)
     trust = enrolment.trust
-    return Card(enrolment.keys.node_pub, trust.cluster, trust.identity_root, trust.grant_root)
+    voters = Recipient.sign(key, IssuerCertificate.parse(trust.certificates[-1]).enrol_pub, folder.site)
+    if context.member != node:
+        invitation = Recipient.check(voters).invitation
+        for capabilities in link_capabilities(invitation, rules.routes, rules.accept, blind=rules.blind):
+            grant_locally(context, node, capabilities, now_ms, IDENTITY_MS)
+    return Card(enrolment.keys.node_pub, trust.cluster, trust.identity_root, trust.grant_root), voters

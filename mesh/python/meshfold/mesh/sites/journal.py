@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.mesh.durable.position import Seen
 from meshfold.mesh.sites.messages import Mark, Parcel, encode
+from meshfold.mesh.sites.rules import Budget
 
 __all__ = ("LANES_MAX", "Gap", "Journal", "Lane", "Totals", "open_journal")
 
@@ -25,6 +27,8 @@ PRAGMA fullfsync = ON;
 PRAGMA journal_size_limit = 33554432;
 CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
 CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
+CREATE TABLE IF NOT EXISTS overtaking (lane INT, number INT, stored INT, PRIMARY KEY (lane, number));
+CREATE INDEX IF NOT EXISTS unstored ON overtaking (lane, stored);
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
 
@@ -37,7 +41,7 @@ class Gap(NamedTuple):
 
 
 class Lane(msgspec.Struct):
-    """One route in one direction. The journal has its parcels after `floor`, up to `head`."""
+    """One route in one direction. The journal has its parcels after `floor`, up to `head`, and the early ones."""
 
     key: int
     route: str
@@ -51,8 +55,14 @@ class Lane(msgspec.Struct):
     statement: bytes = b""
     theirs: Mark = Mark()
     stated_ms: int = 0
-    #: the highest number that was sent
-    sent: int = 0
+    #: the numbers that were ever sent
+    sent: Seen = msgspec.field(default_factory=Seen)
+    #: parcels that reached the receiver ahead of missing ones. They have no mark yet
+    early: Seen = msgspec.field(default_factory=Seen)
+    early_events: int = 0
+    early_bytes: int = 0
+    #: whether it has had an event in chunks, which must stay in order
+    chunked: bool = False
     #: events in gaps, and the last gaps
     missed: int = 0
     gaps: list[Gap] = []
@@ -82,8 +92,13 @@ class Totals(msgspec.Struct):
     #: the number of the budget's period, and the bytes sent in it
     period: int = 0
     spent_bytes: int = 0
+    their_budget: Budget | None = None
     heard_ms: int = 0
     problems: dict[str, str] = {}
+
+    def reject(self, reason: str) -> None:
+        """Count a refused message."""
+        self.rejected[reason] = self.rejected.get(reason, 0) + 1
 
 
 class Journal:
@@ -141,10 +156,70 @@ class Journal:
             return mark != self.entry(lane, mark.parcels)[0]
         return mark.parcels == lane.floor.parcels and mark != lane.floor
 
-    def restart(self, lane: Lane, floor: Mark) -> None:
-        """Remove all parcels of a lane, and go on from a mark."""
-        self._db.execute("DELETE FROM parcels WHERE lane = ?", (lane.key,))
-        lane.floor, lane.head, lane.done = floor, floor, floor.parcels
+    def hold(self, lane: Lane, number: int, parcel: Parcel, at_ms: int, *, overtakes: bool) -> None:
+        """Add a parcel that has arrived, as an early one.
+
+        :param overtakes: whether it is stored in the mesh before the missing ones
+        """
+        self._db.execute(
+            "INSERT INTO parcels VALUES (?, ?, ?, NULL, ?)", (lane.key, number, at_ms, encode(parcel))
+        )
+        if overtakes:
+            self._db.execute("INSERT INTO overtaking VALUES (?, ?, 0)", (lane.key, number))
+        lane.early.add(number, number)
+        lane.early_events += parcel.events
+        lane.early_bytes += parcel.size_bytes
+
+    def _release(self, lane: Lane) -> tuple[int, Parcel]:
+        """Return the first early parcel, which is then not early any more."""
+        number, last = lane.early.ranges[0]
+        lane.early.ranges[:1] = [(number + 1, last)] if number < last else []
+        parcel = self.parcel(lane, number)
+        lane.early_events -= parcel.events
+        lane.early_bytes -= parcel.size_bytes
+        return number, parcel
+
+    def close_up(self, lane: Lane, at_ms: int) -> None:
+        """Move the head over the early parcels that follow it."""
+        while lane.early.ranges and lane.early.ranges[0][0] == lane.head.parcels + 1:
+            self.append(lane, self._release(lane)[1], at_ms)
+
+    def _has_overtaken(self, lane: Lane, number: int) -> bool:
+        query = "SELECT 1 FROM overtaking WHERE lane = ? AND number = ? AND stored"
+        return self._db.execute(query, (lane.key, number)).fetchone() is not None
+
+    def unstored(self, lane: Lane) -> int | None:
+        """Return the number of the next parcel to store in the mesh. Those that overtake come first, as they arrived."""
+        while lane.done < lane.head.parcels and self._has_overtaken(lane, lane.done + 1):
+            lane.done += 1
+        query = "SELECT number FROM overtaking WHERE lane = ? AND stored = 0 ORDER BY rowid LIMIT 1"
+        if row := self._db.execute(query, (lane.key,)).fetchone():
+            return int(row[0])
+        return lane.done + 1 if lane.done < lane.head.parcels else None
+
+    def stored(self, lane: Lane, number: int) -> None:
+        """Note that a parcel is in the mesh's store."""
+        self._db.execute("UPDATE overtaking SET stored = 1 WHERE lane = ? AND number = ?", (lane.key, number))
+        lane.done += number == lane.done + 1 <= lane.head.parcels
+
+    def store_again(self, lane: Lane) -> None:
+        """Note that the mesh's store has none of the parcels."""
+        self._db.execute("DELETE FROM overtaking WHERE lane = ?", (lane.key,))
+        lane.done = lane.floor.parcels
+
+    def restart(self, lane: Lane, lane_id: bytes, floor: Mark) -> int:
+        """Go on from a mark. Only early parcels behind it stay, if the chain is the same. Return the events that overtook before it."""
+        last, events = floor.parcels if lane_id == lane.id else 2**62, 0
+        while lane.early.ranges and lane.early.ranges[0][0] <= last:
+            number, parcel = self._release(lane)
+            events += parcel.events if lane_id == lane.id and self._has_overtaken(lane, number) else 0
+        self._remove(lane, last)
+        lane.id, lane.floor, lane.head, lane.done = lane_id, floor, floor, floor.parcels
+        return events
+
+    def _remove(self, lane: Lane, last: int) -> None:
+        self._db.execute("DELETE FROM parcels WHERE lane = ? AND number <= ?", (lane.key, last))
+        self._db.execute("DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, last))
 
     def rechain(self, lane: Lane) -> None:
         """Compute the marks anew from the parcels. Otherwise the ends could never agree about a damaged one."""
@@ -154,15 +229,14 @@ class Journal:
 
     def prune(self, lane: Lane, before_ms: int, keep_bytes: int) -> None:
         """Remove the oldest parcels beyond the limits. Only its age removes an undelivered one, and only at the sender."""
-        # The receiver keeps its last parcel, whose voucher the next one may refer to.
-        last = lane.head.parcels if lane.outgoing else min(lane.done, lane.head.parcels - 1)
+        last = lane.head.parcels if lane.outgoing else lane.done
         for number in range(lane.floor.parcels + 1, min(last, lane.floor.parcels + PRUNED_MAX) + 1):
             mark, at_ms = self.entry(lane, number)
             delivered = not lane.outgoing or number <= lane.theirs.parcels
             excess = delivered and lane.head.size_bytes - lane.floor.size_bytes > keep_bytes
             if not excess and (lane.latest or at_ms >= before_ms):
                 return
-            self._db.execute("DELETE FROM parcels WHERE lane = ? AND number = ?", (lane.key, number))
+            self._remove(lane, number)
             lane.floor = mark
 
     def commit(self) -> None:

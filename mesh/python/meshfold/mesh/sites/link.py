@@ -8,37 +8,43 @@ import logging
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import cached_property, lru_cache, partial
-from typing import Any, Final, Literal, Protocol
+from functools import lru_cache, partial
+from typing import Any, Final, Literal
 
 import msgspec
 from meshfold.core import Address, Route, Schema
-from meshfold.core.errors import ConfigError, MeshfoldError, TooLarge, WiringError
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, TooLarge, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh.durable.messages import from_document
 from meshfold.mesh.durable.proofs import ASK_S
-from meshfold.mesh.durable.routes import DurableRoutes
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
-from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.enrolment.link_grants import carried, carries, is_mirror, selects
+from meshfold.mesh.runtime.authorization import administers, require_action
 from meshfold.mesh.sites.endpoint import Endpoint, Now
-from meshfold.mesh.sites.exporter import SHREDDABLE, Exporter
+from meshfold.mesh.sites.exporter import Exporter
 from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import LANES_MAX, Journal, open_journal
-from meshfold.mesh.sites.messages import WINDOW_BYTES
-from meshfold.mesh.sites.names import mirror_of
+from meshfold.mesh.sites.listener import serve
+from meshfold.mesh.sites.messages import WINDOW_BYTES, Answer, Ask
+from meshfold.mesh.sites.names import METADATA, address_of, mirror_of
+from meshfold.mesh.sites.parts import LinkNode
+from meshfold.mesh.sites.queries import SiteQueries
+from meshfold.mesh.sites.report import describe
 from meshfold.mesh.sites.rules import covered
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.nats import check_urls
+from meshfold.security import Identity
+from meshfold.security.recipient import Recipient
 from meshfold.security.tunnel import Tunnel
 
 __all__ = ("run_link",)
 
 #: Seconds between two searches for new durable routes, and before work that failed begins again.
 RETRY_S: Final = 2.0
+#: Seconds between two checks whether the invited site has come.
+MEET_S: Final = 0.2
 #: Seconds between two commits, at least.
 STEP_S: Final = 0.01
 #: Bytes that wait for the endpoint, each message counted with 1 KiB more. What is dropped beyond that is repaired.
@@ -47,31 +53,20 @@ INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES
 _log = logging.getLogger("meshfold.mesh")
 
 
-class _Parts(Protocol):
-    """What a link uses of a running node."""
-
-    @property
-    def runtime(self) -> Runtime: ...
-    @property
-    def policy_sync(self) -> PolicySync: ...
-    @property
-    def voter_client(self) -> VoterClient: ...
-    @cached_property
-    def durable(self) -> DurableRoutes: ...
-
-
-class _Node(Protocol):
-    @property
-    def session(self) -> _Parts: ...
-
-
 class _Listed(msgspec.Struct):
     """The answer to `durable_routes`: contract and secrecy by address."""
 
     routes: dict[str, tuple[str, Literal["sealed", "group", "none"]]]
 
 
-async def run_link(node: _Node, site: str, *, relay: str | None = None, login: Login | None = None) -> None:
+async def run_link(
+    node: LinkNode,
+    site: str,
+    *,
+    relay: str | None = None,
+    login: Login | None = None,
+    listen: str | None = None,
+) -> None:
     """Carry routes to and from a site until cancelled. Cancelling it or killing the process loses nothing.
 
     It waits for the relay, the other site, the broker and the voters; `status` says what it waits for. It writes to the disk in
@@ -80,6 +75,7 @@ async def run_link(node: _Node, site: str, *, relay: str | None = None, login: L
     :param node: the node `link-SITE`, entered with `async with`
     :param relay: a URL instead of the saved one
     :param login: for the relay
+    :param listen: HOST:PORT on which this end serves the other one itself, in place of a relay
     :raises ConfigError: if there is no such link, it runs already, or it belongs to another node
     :raises StoreUnavailable, StoreDamaged: if its journal cannot be used
     """
@@ -90,11 +86,15 @@ async def run_link(node: _Node, site: str, *, relay: str | None = None, login: L
         raise ConfigError(
             f"the link to {site} was made with other keys", fix=f"run it as {folder.node}", item=site
         )
-    check_urls(url := relay or settings.relay)
+    check_urls(url := relay or (f"nats://{listen}" if listen else settings.relay))
     with folder.lock(), open_journal(folder.journal) as journal:
         try:
             async with asyncio.TaskGroup() as tasks:
-                await _Link(parts, folder, settings, journal, tasks).run(url, login)
+                link = _Link(node, folder, settings, journal, tasks)
+                try:
+                    await link.run(url, login, listen)
+                finally:
+                    await end_jobs(link.jobs)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
@@ -102,16 +102,20 @@ async def run_link(node: _Node, site: str, *, relay: str | None = None, login: L
 class _Link:
     def __init__(
         self,
-        parts: _Parts,
+        node: LinkNode,
         folder: LinkFolder,
         settings: Settings,
         journal: Journal,
         tasks: asyncio.TaskGroup,
     ) -> None:
+        parts = self._parts = node.session
         runtime = self._runtime = parts.runtime
+        self._folder, self._invitation = folder, settings.invitation
         self._log, self._voters, self._policy_sync = parts.durable.log, parts.voter_client, parts.policy_sync
         self._site, self._settings, self._rules = folder.site, settings, settings.rules
         self._journal, self._tasks = journal, tasks
+        #: the tasks that run until they are cancelled; a task group would cancel them only once
+        self.jobs: list[asyncio.Task[None]] = []
         tunnel = Tunnel(
             runtime.keys,
             settings.ours,
@@ -135,30 +139,50 @@ class _Link:
         self._exported: set[str] = set()
         self._importers: dict[str, Importer] = {}
         self._address = lru_cache(2 * LANES_MAX)(Address.parse)
+        self._queries = SiteQueries(node, folder.site, self._post, settings.our_voters)
+        parts.responder.answers("site_why", self._queries.why)
+        parts.responder.answers("trace", self._queries.trace)
+        parts.responder.answers("link", self._status)
         journal.totals.problems.clear()
 
-    def _allows(self, action: Action, address: Address) -> bool:
-        return self._runtime.book.decide(self._runtime.identity.tag, action, address).allowed
+    async def _status(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `link` as `meshfold link ls` does, with the routes whose metadata the sender may read."""
+        book = self._runtime.book
+        require_action(book, sender, Action.META_READ, "see a link")
+        found = describe(self._site, self._settings, self._journal)
+        found["routes"] = [
+            row
+            for row in found["routes"]
+            if book.decide(sender.tag, Action.META_READ, self._address(row["mirror"] or row["route"])).allowed
+        ]
+        # Problems name routes.
+        return found if administers(book, sender) else found | {"problems": {}}
 
-    def _may_leave(self, route: str) -> bool:
-        allowed = covered(self._rules.routes, route) and self._allows(
-            Action.PAYLOAD_OPEN, self._address(route)
-        )
+    def _now(self) -> Now:
+        return Now(self._runtime.clock.now_ms(), self._runtime.clock.mono_ms())
+
+    def _post(self, message: Ask | Answer) -> bool:
+        self._wake.set()
+        return self._endpoint.post(message, self._now())
+
+    def _may_leave(self, lane: str) -> bool:
+        route, grants = address_of(lane), self._runtime.book.grants_of(self._runtime.identity.tag)
+        allowed = selects(self._rules.routes, route) and carries(grants, route, self._invitation)
         # A node that hears no voter would not learn of a revocation.
         return allowed and self._policy_sync.may_send(None)
 
-    def _refusal(self, route: str) -> str:
+    def _refusal(self, lane: str) -> str:
+        route, runtime = address_of(lane), self._runtime
         try:
             address = self._address(route)
         except WiringError:
             return "this is not a route"
-        if address.text != route or not covered(self._rules.accept, route):
+        if address.text != route or address.owner == runtime.name or not selects(self._rules.accept, route):
             return "the receiving site does not accept this route"
-        return (
-            ""
-            if self._allows(Action.OWN, mirror_of(address, self._site).addr)
-            else "the receiving end has no grant to store it"
-        )
+        owns = runtime.book.decide(
+            runtime.identity.tag, Action.OWN, mirror_of(address, self._site).addr
+        ).allowed
+        return "" if owns else "the receiving end has no grant to store it"
 
     def _note(self, subject: str, problem: str = "") -> None:
         """Set or clear a problem, for `meshfold link ls`, the node's health and the log."""
@@ -186,10 +210,15 @@ class _Link:
                     self._note(subject, str(error))
                 await asyncio.sleep(RETRY_S)
 
-        self._tasks.create_task(repeat())
+        self.jobs.append(self._tasks.create_task(repeat()))
 
-    async def run(self, url: str, login: Login | None) -> None:
+    async def run(self, url: str, login: Login | None, listen: str | None) -> None:
+        if listen:
+            self._keep(
+                "server", partial(serve, self._folder.path, listen, f"{self._ours.rpartition('.')[0]}.>")
+            )
         self._keep("relay", partial(self._connect, url, login))
+        self._keep("store", self._check_store)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
         while True:
@@ -201,10 +230,12 @@ class _Link:
             await asyncio.sleep(STEP_S)
 
     def _step(self) -> None:
-        now = Now(self._runtime.clock.now_ms(), self._runtime.clock.mono_ms())
+        now = self._now()
         while self._inbox:
             self._endpoint.receive(self._inbox.popleft(), now)
         self._inbox_bytes = 0
+        while self._endpoint.queries:
+            self._tasks.create_task(self._queries.take(self._endpoint.queries.popleft()))
         transport = self._transport
         online = transport is not None and transport.connected and not transport.congested
         for message in self._endpoint.poll(now, online=online):
@@ -234,58 +265,85 @@ class _Link:
         if self._inbox_bytes <= INBOX_BYTES_MAX:
             self._inbox.append(message.data)
         else:
-            rejected = self._journal.totals.rejected
-            rejected["limit"] = rejected.get("limit", 0) + 1
+            self._journal.totals.reject("limit")
         self._wake.set()
 
+    async def _meet(self) -> None:
+        """Return when the voters of the other site are known. No key can be encrypted before that."""
+        settings = self._settings
+        while not settings.their_voters:
+            if not (raw := await self._queries.ask("recipient")):
+                await asyncio.sleep(MEET_S)
+            elif Recipient.check(raw).invitation != self._invitation:
+                raise FrameRejected("member", "the other end does not have this link's token")
+            else:
+                self._folder.write(msgspec.structs.replace(settings, their_voters=raw))
+                settings.their_voters = raw
+
     async def _find_routes(self, working: Callable[[], None]) -> None:
-        answer = await self._voters.ask("durable_routes", {}, ASK_S)
-        for text, (contract, secrecy) in from_document(answer, _Listed).routes.items():
-            address = self._address(text)
-            # What came from another site is never passed on, so links form no loops.
-            if (
-                text not in self._exported
-                and covered(self._rules.routes, text)
-                and not address.owner.startswith(LINK_PREFIX)
-            ):
-                self._export(Route(address, Schema.bytes(), secrecy), latest=contract == "latest")
-        held = [
-            one.pattern
-            for grant in self._runtime.book.grants_of(self._runtime.identity.tag)
-            for one in grant.capabilities
-            if one.actions & Action.PAYLOAD_OPEN
-        ]
-        for pattern in self._rules.routes:
+        rules, runtime = self._rules, self._runtime
+        held = carried(runtime.book.grants_of(runtime.identity.tag), self._invitation)
+        for pattern in rules.routes:
+            fix = (
+                f"meshfold link grant {self._site} {self._invitation} --route '{pattern}'"
+                + " --blind" * rules.blind
+            )
             self._note(
                 f"grant for {pattern}",
-                "" if covered(held, pattern) else f"{self._runtime.name} has none with PAYLOAD_OPEN",
+                "" if selects(held, pattern) else f"there is none; at a voter, run: {fix}",
             )
+        await self._meet()
+        answer = await self._voters.ask("durable_routes", {}, ASK_S)
+        for text, (contract, secrecy) in from_document(answer, _Listed).routes.items():
+            if (
+                text in self._exported
+                or not selects(rules.routes, text)
+                or self._address(text).owner == runtime.name
+            ):
+                continue
+            route, latest = Route(self._address(text), Schema.bytes(), secrecy), contract == "latest"
+            if is_mirror(text) and (state := await self._log.state(route)) is not None:
+                latest = state.retention.age_s is None
+            self._exported.add(text)
+            if covered(rules.metadata_first, text):
+                self._export(route, METADATA, latest=latest)
+            self._export(route, "", latest=latest)
         working()
 
-    def _export(self, route: Route[Any], *, latest: bool) -> None:
-        journal, subject = self._journal, f"sending {route.text}"
-        self._exported.add(route.address)
-        lane = journal.outgoing.get(route.address)
-        if self._runtime.keyring.epochs.outside(route.addr.tokens):
-            self._note(subject, SHREDDABLE)
-        elif lane is None and len(journal.outgoing) >= LANES_MAX:
+    def _export(self, route: Route[Any], suffix: str, *, latest: bool) -> None:
+        journal, name, subject = self._journal, route.address + suffix, f"sending {route.text}{suffix}"
+        lane = journal.outgoing.get(name)
+        if lane is None and len(journal.outgoing) >= LANES_MAX:
             self._note(subject, f"a link carries at most {LANES_MAX} routes")
-        else:
-            lane = lane or journal.add_lane(route.address, os.urandom(8), outgoing=True, latest=latest)
-            exporter = Exporter(
-                self._runtime, self._log, journal, lane, route, self._rules, self._settings.ours
-            )
-            self._keep(subject, partial(exporter.fill, self._policy_sync))
-            self._tasks.create_task(exporter.acknowledge())
+            return
+        lane = lane or journal.add_lane(name, os.urandom(8), outgoing=True, latest=latest)
+        exporter = Exporter(self._parts, journal, lane, route, self._settings)
+        self._keep(subject, exporter.fill)
+        if not suffix and not is_mirror(name):
+            self.jobs.append(self._tasks.create_task(exporter.acknowledge()))
 
     def _import(self) -> None:
-        for route, lane in self._journal.incoming.items():
-            if route not in self._importers and self._settings.theirs is not None:
-                address = self._address(route)
-                mirror = mirror_of(address, self._site)
-                self._importers[route] = Importer(
-                    self._log, self._journal, lane, mirror, self._rules, self._settings.theirs
+        journal, theirs = self._journal, self._settings.theirs
+        for name, lane in journal.incoming.items():
+            if name in self._importers:
+                if lane.done < lane.head.parcels or (lane.early.ranges and journal.unstored(lane)):
+                    self._importers[name].wake.set()
+            elif theirs is not None:
+                address = self._address(address_of(name))
+                mirror, fingerprint = (
+                    mirror_of(address, self._site),
+                    "" if is_mirror(name) else theirs.fingerprint,
                 )
-                self._keep(f"storing {address.short}", self._importers[route].run)
-            elif route in self._importers and lane.done < lane.head.parcels:
-                self._importers[route].arrived.set()
+                self._importers[name] = Importer(self._log, journal, lane, mirror, self._rules, fingerprint)
+                self._keep(f"storing {name.replace(address.text, address.short)}", self._importers[name].run)
+
+    async def _check_store(self, working: Callable[[], None]) -> None:
+        """Have the voters check the stream once in each interval, so that a loss is found within two."""
+        while True:
+            await asyncio.sleep(self._rules.interval_s)
+            if name := next((one for one in self._importers if not self._refusal(one)), None):
+                query = {"route": self._importers[name].mirror.address, "check": True}
+                answer = await self._voters.ask("durable_generation", query, ASK_S)
+                for importer in self._importers.values():
+                    importer.check(str(answer["generation"]))
+            working()

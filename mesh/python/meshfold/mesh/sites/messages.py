@@ -4,14 +4,24 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from meshfold.core.errors import FrameRejected
+from meshfold.core.model.registry import FrameKind
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.lineage import DEPTH_MAX
+from meshfold.mesh.sites.rules import Budget
+from meshfold.security.frame import Flags, Header
 
 __all__ = (
+    "ANSWER_BYTES_MAX",
     "IN_FLIGHT_MAX",
+    "RANGES_MAX",
+    "VOUCHERS_MAX",
     "WINDOW_BYTES",
+    "Answer",
+    "Ask",
     "Data",
     "Mark",
     "Message",
@@ -22,12 +32,19 @@ __all__ = (
     "Signed",
     "decode",
     "encode",
+    "events_of",
+    "short_voucher",
 )
 
 
 #: Bytes of all lanes, and parcels of one, that may be sent before a receipt.
 WINDOW_BYTES: Final = 2 * 1024 * 1024
 IN_FLIGHT_MAX: Final = 256
+#: Ranges of parcels that a receiver holds ahead of missing ones. A reader can fill more gaps than that.
+RANGES_MAX: Final = 200
+#: Vouchers of a lane that a sender refers to by their hash. A receiver remembers twice as many.
+VOUCHERS_MAX: Final = 32
+ANSWER_BYTES_MAX: Final = 256 * 1024
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _LaneId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -38,13 +55,27 @@ class Parcel(msgspec.Struct, frozen=True, array_like=True):
     """Original frames of one producer and key epoch."""
 
     events: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
-    #: see `meshfold.security.voucher`; on the wire it is empty if the parcel before has the same
+    #: see `meshfold.security.voucher`; on the wire, one that was sent before is replaced by `short_voucher`
     voucher: Annotated[bytes, msgspec.Meta(max_length=4096)]
     #: as `entry.pack` joins them
     frames: Annotated[bytes, msgspec.Meta(min_length=1, max_length=1024 * 1024)]
 
-    def __repr__(self) -> str:
-        return f"Parcel({self.events} events, REDACTED)"
+    @property
+    def size_bytes(self) -> int:
+        """The space that it takes."""
+        return len(self.voucher) + len(self.frames)
+
+
+def short_voucher(voucher: bytes) -> bytes:
+    """Return the 8 bytes that stand for a voucher."""
+    return hashlib.sha256(voucher).digest()[:8]
+
+
+def events_of(header: Header, *, payloads: bool = True) -> int:
+    """Return how many events end in a frame. A large batch is stored as chunks, and once more without its payload."""
+    ends = header.kind is FrameKind.EVENT or header.flags & Flags.LAST
+    counts = ends and header.schema_id != SNAPSHOT_SCHEMA and (header.payload_len or not payloads)
+    return header.n_events if counts else 0
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -60,7 +91,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         sizes = struct.pack(">II", parcel.events, len(parcel.voucher))
         digest = hashlib.sha256(self.digest + sizes + parcel.voucher + parcel.frames).digest()
         return Mark(
-            self.parcels + 1, self.events + parcel.events, self.size_bytes + len(parcel.frames), digest
+            self.parcels + 1, self.events + parcel.events, self.size_bytes + parcel.size_bytes, digest
         )
 
 
@@ -84,8 +115,13 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
     serial: _Number
     head: Mark
     missed: _Number = 0
-    #: numbers of later parcels that it holds in memory
-    held: Annotated[tuple[int, ...], msgspec.Meta(max_length=IN_FLIGHT_MAX)] = ()
+    #: first and last numbers of later parcels that reached its disk, their events, and whether it wants no more of such
+    early: Annotated[tuple[tuple[_Number, _Number], ...], msgspec.Meta(max_length=RANGES_MAX)] = ()
+    early_events: _Number = 0
+    full: bool = False
+    #: its priority for the route, and its budget
+    rank: _Number | None = None
+    budget: Budget | None = None
     #: why it takes nothing at the moment; the other fields then say nothing
     refused: _Text = ""
 
@@ -102,6 +138,8 @@ class Data(msgspec.Struct, frozen=True, array_like=True, tag=3):
     lane: _LaneId
     number: _Number
     parcel: Parcel
+    #: whether readers may get it before earlier ones
+    overtakes: bool
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -110,7 +148,24 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=4):
     answer: bool
 
 
-Message = Offer | Receipt | Signed | Data | Ping
+class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Asks for the record of the other site's voters, the causes of an event, or the spans of a trace or of an event."""
+
+    id: _LaneId
+    command: Literal["recipient", "why", "trace", "event"]
+    subject: _Text
+    #: falls with every node that passes the query on
+    depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)]
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """A record or a JSON document; empty if the site has none."""
+
+    id: _LaneId
+    document: Annotated[bytes, msgspec.Meta(max_length=ANSWER_BYTES_MAX)]
+
+
+Message = Offer | Receipt | Signed | Data | Ping | Ask | Answer
 _DECODER: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
 encode: Final = msgspec.msgpack.encode
 

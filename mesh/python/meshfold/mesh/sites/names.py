@@ -3,13 +3,23 @@
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.address import TOKEN_BYTES_MAX, escape_token
+from meshfold.mesh.enrolment.link_grants import is_mirror
 from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
 
-__all__ = ("link_node", "mirror_of")
+__all__ = ("METADATA", "address_of", "link_node", "mirror_of")
+
+#: Behind an address, it names the lane that has only the metadata of that route.
+METADATA: Final = "#metadata"
+
+
+def address_of(lane: str) -> str:
+    """Return the address of the route that a lane carries."""
+    return lane.removesuffix(METADATA)
 
 
 def link_node(site: str) -> str:
@@ -28,8 +38,10 @@ def mirror_of(address: Address, site: str) -> Route[bytes]:
     """Return the route that stores what a site sent of one of its routes. Grants on it decide who may read that.
 
     `press-4/oil/bar` of `oslo` is in `link-oslo/press-4/oil_2fbar`. Where that would be too long or ambiguous, the last token is a
-    hash of the address.
+    hash of the address. A mirror that a site forwards keeps its name.
     """
+    if is_mirror(address.text):
+        return Route(address, Schema.bytes())
     slash = escape_token("/")
     stream = address.family + slash + address.stream
     if len(stream) > TOKEN_BYTES_MAX or stream.count(slash) > 1 or address.short == address.text:

@@ -5,31 +5,29 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind
-from meshfold.mesh.durable import DurableLog, Follower, Position, StoredBatch
-from meshfold.mesh.durable.entry import unpack
+from meshfold.mesh.durable import Follower, Position, StoredBatch
+from meshfold.mesh.durable.entry import Envelope
 from meshfold.mesh.durable.entry_reader import Delivery
 from meshfold.mesh.durable.follower import TURN_FRAMES
 from meshfold.mesh.durable.messages import RouteState
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.sites.messages import Parcel
+from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.names import mirror_of
-from meshfold.security.tunnel import Card
+from meshfold.mesh.sites.parts import Parts
+from meshfold.mesh.sites.vouchers import OpenVoucher, Vouchers
+from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 
 __all__ = ("SiteSource",)
 
-#: The sending end has checked the fencing tokens with its voters.
+#: Fencing tokens are checked against the vouchers.
 ANY_TOKEN: Final = 2**64
-#: Checked vouchers that a reader remembers.
-VOUCHERS_MAX: Final = 64
 
 
 class SiteSource:
@@ -37,18 +35,15 @@ class SiteSource:
 
     :param site: its name, or `NAME@FINGERPRINT`
     :raises ConfigError: if the name is invalid
-    :raises GrantDenied: if this node may not open the route's mirror
+    :raises GrantDenied: if this node may not read the route's mirror
     """
 
-    def __init__(
-        self, runtime: Runtime, policy_sync: PolicySync, log: DurableLog, route: Route[Any], site: str
-    ) -> None:
-        self.runtime, self.policy_sync, self.log, self.route = runtime, policy_sync, log, route
-        name, pinned, fingerprint = site.partition("@")
+    def __init__(self, parts: Parts, route: Route[Any], site: str) -> None:
+        self.parts, self.log, self.route = parts, parts.durable.log, route
+        self.name, pinned, fingerprint = site.partition("@")
         self.fingerprint = fingerprint if pinned else None
-        self.mirror = mirror_of(route.addr, name)
-        for action in (Action.META_READ, Action.PAYLOAD_OPEN):
-            runtime.require(action, self.mirror)
+        self.mirror = mirror_of(route.addr, self.name)
+        parts.runtime.require(Action.META_READ, self.mirror)
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the original batches."""
@@ -72,10 +67,16 @@ class _SiteFollower(Follower):
         self._source = source
         self._parcels = source.log.follow([source.mirror], Position(position.anchor, position.since_ns))
         super().__init__(
-            source.runtime, source.policy_sync, source.log.proofs, self._parcels.entries, [], position
+            source.parts.runtime,
+            source.parts.policy_sync,
+            source.log.proofs,
+            self._parcels.entries,
+            [],
+            position,
         )
         self._waiting: deque[tuple[Delivery, Voucher, bytes]] = deque()
-        self._check = lru_cache(VOUCHERS_MAX)(Voucher.check)
+        self._vouchers = Vouchers(source.parts.voter_client)
+        self._payloads = False
 
     @property
     def caught_up(self) -> bool:
@@ -84,41 +85,72 @@ class _SiteFollower(Follower):
     async def poll(self) -> StoredBatch | None:
         if self._waiting and not len(self._waiting) % TURN_FRAMES:
             await asyncio.sleep(0)
-        self._runtime.require(Action.PAYLOAD_OPEN, self._source.mirror)
+        self._runtime.require(
+            Action.PAYLOAD_OPEN if self._payloads else Action.META_READ, self._source.mirror
+        )
         try:
             if not self._waiting and (batch := await self._parcels.poll()) is not None:
                 self._unwrap(batch)
             self.position.since_ns = self._parcels.position.since_ns
-            return self._open_next() if self._waiting else None
+            return await self._open_next() if self._waiting else None
         except FrameRejected as error:
             self._runtime.refusals.reject(error.reason, self._source.mirror.text)
             return None
 
     def _unwrap(self, batch: StoredBatch) -> None:
-        try:
-            site = msgspec.msgpack.decode(batch.meta, type=Card)
-            parcel = msgspec.msgpack.decode(batch.payload or b"", type=Parcel)
-        except (msgspec.MsgspecError, RecursionError) as error:
-            raise FrameRejected("decode", str(error)) from None
-        # Other lengths could give the same fingerprint to other keys.
-        if tuple(map(len, site)) != (32, 16, 32, 32):
-            raise FrameRejected("format", "not the keys of a site")
-        if self._source.fingerprint not in (None, site.fingerprint):
+        source, mirrored = self._source, unwrap(batch)
+        if mirrored.fingerprint and source.fingerprint not in (None, mirrored.fingerprint):
             raise WiringError(
-                f"{self._source.mirror.text} has events of the mesh {site.fingerprint}, not {self._source.fingerprint}",
+                f"{source.mirror.text} has events of the mesh {mirrored.fingerprint[:32]}, not {source.fingerprint}",
                 fix="compare the fingerprints that `meshfold link ls` shows at both sites",
                 item="site",
             )
-        voucher, anchor = self._check(parcel.voucher, site), self._parcels.position.anchor
-        entry = Delivery(anchor.seq, anchor.time_ns, "", b"", {}, 0)
-        self._waiting.extend((entry, voucher, frame) for frame in unpack(parcel.frames))
-
-    def _open_next(self) -> StoredBatch | None:
-        (entry, voucher, frame), route = self._waiting.popleft(), self._source.route
-        opened = self._runtime.opener.open_stored(
-            route.addr, frame, voucher.producer, route.secrecy, payloads=True, key_of=voucher.key_of
+        voucher, anchor = self._vouchers.check(mirrored.voucher), self._parcels.position.anchor
+        if (source.fingerprint or mirrored.fingerprint) not in ("", voucher.fingerprint):
+            raise FrameRejected("cluster", "the voucher is from another mesh")
+        if voucher.address.text != source.route.address:
+            raise FrameRejected("route", "the voucher is about another route")
+        self._runtime.directory.note_foreign(voucher.producer, source.name)
+        entry, self._payloads = (
+            Delivery(anchor.seq, anchor.time_ns, "", b"", {}, 0),
+            batch.payload is not None,
         )
-        whole = self._reassemble(route, opened) if opened.header.kind is FrameKind.CHUNK else opened
+        self.loss_reason = "site_expired" if mirrored.after_gap else "link_loss"
+        self._waiting.extend((entry, voucher, frame) for frame in mirrored.frames)
+
+    async def _open_next(self) -> StoredBatch | None:
+        entry, voucher, frame = self._waiting[0]
+        try:
+            keys = await self._vouchers.open(
+                OpenVoucher(self._source.mirror.address, voucher.raw, self._payloads)
+            )
+        except FrameRejected:
+            self._waiting.clear()
+            raise
+        self._waiting.popleft()
+        batch = self._decrypt(entry, voucher, keys, frame)
         if not self._waiting:
             self._finish(entry)
-        return None if whole is None else self._note(entry, route, whole)
+        return batch
+
+    def _decrypt(
+        self, entry: Delivery, voucher: Voucher, keys: dict[str, bytes], frame: bytes
+    ) -> StoredBatch | None:
+        header, route, payloads = Header.parse(frame), self._source.route, self._payloads
+        if not header.payload_len if payloads else header.kind is FrameKind.CHUNK:
+            return None
+        opened = self._runtime.opener.open_stored(
+            route.addr,
+            frame,
+            voucher.producer,
+            route.secrecy,
+            payloads=payloads,
+            key_of=partial(voucher.key_of, keys),
+            form="d" if payloads else "m",
+        )
+        whole = self._reassemble(route, opened) if header.kind is FrameKind.CHUNK else opened
+        if whole is None:
+            return None
+        if voucher.token is not None and Envelope.unwrap(whole.meta)[0].token > voucher.token:
+            raise FrameRejected("fence", "nobody has won that token")
+        return self._note(entry, route, whole)

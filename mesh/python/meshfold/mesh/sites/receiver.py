@@ -7,12 +7,23 @@ from typing import Final
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.sites.journal import LANES_MAX, Gap, Journal, Lane
-from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, WINDOW_BYTES, Data, Mark, Offer, Parcel, Receipt
+from meshfold.mesh.sites.messages import (
+    RANGES_MAX,
+    VOUCHERS_MAX,
+    WINDOW_BYTES,
+    Data,
+    Mark,
+    Offer,
+    Parcel,
+    Receipt,
+    short_voucher,
+)
+from meshfold.mesh.sites.rules import Rules
 
 __all__ = ("Receiver",)
 
-#: Bytes of parcels that wait for an earlier one.
-HELD_BYTES_MAX: Final = 4 * WINDOW_BYTES
+#: Bytes of early parcels that a full lane still takes, because they may have been on their way.
+SPARE_BYTES: Final = 4 * WINDOW_BYTES
 #: Signed records of gaps that a lane keeps.
 GAPS_MAX: Final = 64
 #: No honest sender has sums above this, and the journal could not hold much higher ones.
@@ -26,12 +37,12 @@ class Receiver:
     :param refusal: says why a route may not enter; empty if it may
     """
 
-    def __init__(self, journal: Journal, keep_bytes: int, refusal: Callable[[str], str]) -> None:
+    def __init__(self, journal: Journal, rules: Rules, refusal: Callable[[str], str]) -> None:
         self._journal = journal
-        self._keep_bytes = keep_bytes
+        self._rules = rules
         self._refusal = refusal
         self._serials: dict[str, int] = {}
-        self._held: dict[str, dict[int, Parcel]] = {}
+        self._vouchers: dict[str, dict[bytes, bytes]] = {}
 
     def _refuses(self, route: str) -> str:
         lane = self._journal.incoming.get(route)
@@ -44,7 +55,7 @@ class Receiver:
                 else ""
             )
         stored = self._journal.entry(lane, lane.done)[0] if lane.done > lane.floor.parcels else lane.floor
-        return _BEHIND if lane.head.size_bytes - stored.size_bytes > self._keep_bytes else ""
+        return _BEHIND if lane.head.size_bytes - stored.size_bytes > self._rules.keep_bytes else ""
 
     def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> Receipt | None:
         """Return the receipt for an offer, unless a later one has overtaken it. Commit before sending it.
@@ -63,43 +74,53 @@ class Receiver:
         self._serials[route] = offer.serial
         jumps = lane.id != offer.lane or lane.head.parcels < floor.parcels
         lane.refused = refused or (_BEHIND if jumps and lane.done < lane.head.parcels else "")
-        if jumps or lane.refused:
-            self._held.pop(route, None)
         if lane.refused:
             return Receipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         if jumps:
             self._jump(lane, offer, statement)
+            journal.close_up(lane, wall_ms)
         lane.theirs, lane.statement, lane.stated_ms = offer.head, statement, wall_ms
-        return Receipt(lane.id, offer.serial, lane.head, lane.missed, tuple(self._held.get(route, ())))
+        rules = self._rules
+        early = tuple(lane.early.ranges), lane.early_events, lane.early_bytes > rules.keep_bytes
+        return Receipt(lane.id, offer.serial, lane.head, lane.missed, *early, rules.rank(route), rules.budget)
 
     def _jump(self, lane: Lane, offer: Offer, statement: bytes) -> None:
         """Go on at the sender's floor, and keep its signed word for what lies before."""
-        if lane.head.parcels < offer.floor.parcels:
-            lane.missed = min(SUM_MAX, lane.missed + max(0, offer.floor.events - lane.head.events))
-            lane.gaps = [*lane.gaps, Gap(lane.head, statement)][-GAPS_MAX:]
+        head = lane.head
         self._journal.totals.resets += lane.id != offer.lane
-        lane.id = offer.lane
-        self._journal.restart(lane, offer.floor)
+        arrived = head.events + self._journal.restart(lane, offer.lane, offer.floor)
+        if head.parcels < offer.floor.parcels:
+            lane.missed = min(SUM_MAX, lane.missed + max(0, offer.floor.events - arrived))
+            lane.gaps = [*lane.gaps, Gap(head, statement)][-GAPS_MAX:]
 
     def take(self, data: Data, wall_ms: int) -> None:
         """Take a parcel. One that does not fit now is ignored: no receipt names it, so it comes again."""
-        journal = self._journal
+        journal, number = self._journal, data.number
         lane = next((one for one in journal.incoming.values() if one.id == data.lane), None)
         if lane is None or self._refuses(lane.route):
             return
-        ahead = data.number - lane.head.parcels
-        if not 0 < ahead <= IN_FLIGHT_MAX or (ahead > 1 and self._held_bytes() > HELD_BYTES_MAX):
-            return
-        held = self._held.setdefault(lane.route, {})
-        held[data.number] = data.parcel
-        while (parcel := held.pop(lane.head.parcels + 1, None)) is not None:
-            if not parcel.voucher:
-                if lane.head == lane.floor:
-                    raise FrameRejected("format", "the first parcel of a lane has no voucher")
-                parcel = Parcel(parcel.events, journal.parcel(lane, lane.head.parcels).voucher, parcel.frames)
-            journal.append(lane, parcel, wall_ms)
+        parcel = self._complete(lane, data.parcel)
+        if parcel is not None and self._fits(lane, number):
+            journal.hold(lane, number, parcel, wall_ms, overtakes=data.overtakes)
+            journal.close_up(lane, wall_ms)
 
-    def _held_bytes(self) -> int:
-        return sum(
-            len(one.voucher) + len(one.frames) for held in self._held.values() for one in held.values()
+    def _fits(self, lane: Lane, number: int) -> bool:
+        early = lane.early
+        if number <= lane.head.parcels + 1:
+            return number > lane.head.parcels
+        if early.leading(number, number) or lane.early_bytes > self._rules.keep_bytes + SPARE_BYTES:
+            return False
+        return len(early.ranges) < RANGES_MAX or any(
+            early.leading(one, one) for one in (number - 1, number + 1)
         )
+
+    def _complete(self, lane: Lane, parcel: Parcel) -> Parcel | None:
+        """Return a parcel with its whole voucher, if that is known."""
+        known, short = self._vouchers.setdefault(lane.route, {}), short_voucher(parcel.voucher)
+        if len(parcel.voucher) == len(short):
+            voucher = known.get(parcel.voucher)
+            return None if voucher is None else Parcel(parcel.events, voucher, parcel.frames)
+        known[short] = known.pop(short, parcel.voucher)
+        if len(known) > 2 * VOUCHERS_MAX:
+            del known[next(iter(known))]
+        return parcel

@@ -11,14 +11,14 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.durable.entry import unpack
 from meshfold.mesh.sites.endpoint import SILENT_INTERVALS
-from meshfold.mesh.sites.exporter import batches_in
 from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.journal import Journal, Lane, open_journal
-from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, decode
-from meshfold.mesh.sites.names import mirror_of
+from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, decode, events_of
+from meshfold.mesh.sites.names import METADATA, address_of, mirror_of
+from meshfold.security import Header
 from meshfold.security.tunnel import check_statement, link_id
 
-__all__ = ("status", "verify")
+__all__ = ("describe", "status", "verify")
 
 #: Ranges of differing events that are listed for one route.
 RANGES_MAX: Final = 100
@@ -30,9 +30,16 @@ def status(folder: LinkFolder) -> dict[str, Any]:
     :raises ConfigError: if there is no such link
     :raises StoreUnavailable, StoreDamaged: if its journal cannot be read
     """
-    settings, now_ms = folder.read(), time.time_ns() // 1_000_000
+    settings = folder.read()
     with open_journal(folder.journal) as journal:
-        totals, routes = journal.totals, [_progress(folder, journal, lane, now_ms) for lane in journal.lanes]
+        return describe(folder.site, settings, journal)
+
+
+def describe(site: str, settings: Settings, journal: Journal) -> dict[str, Any]:
+    """Return the document of `status`, from an open journal."""
+    totals, now_ms = journal.totals, time.time_ns() // 1_000_000
+    routes = [_progress(site, journal, lane, now_ms) for lane in journal.lanes]
+    budget = settings.rules.budget or totals.their_budget
     limit_s, silent_s = SILENT_INTERVALS * settings.rules.interval_s, (now_ms - totals.heard_ms) / 1000
     if not totals.heard_ms:
         state = "waiting"
@@ -43,18 +50,24 @@ def status(folder: LinkFolder) -> dict[str, Any]:
     else:
         state = "behind" if any(row["lag_s"] > limit_s for row in routes) else "current"
     return {
-        "site": folder.site,
+        "site": site,
+        "invitation": settings.invitation,
+        "blind": settings.rules.blind,
         "state": state,
         "fingerprint": settings.theirs and settings.theirs.fingerprint,
         "own_fingerprint": settings.ours.fingerprint,
-        "budget_bytes": settings.rules.budget and settings.rules.budget.size_bytes,
-        **msgspec.structs.asdict(totals),
+        "budget_bytes": budget and budget.size_bytes,
+        **msgspec.to_builtins(totals),
         "routes": routes,
     }
 
 
 def _name(lane: Lane) -> dict[str, Any]:
-    return {"route": Address.parse(lane.route).short, "direction": "out" if lane.outgoing else "in"}
+    return {
+        "route": Address.parse(address_of(lane.route)).short,
+        "metadata": lane.route.endswith(METADATA),
+        "direction": "out" if lane.outgoing else "in",
+    }
 
 
 def _missed(lane: Lane) -> int:
@@ -62,16 +75,16 @@ def _missed(lane: Lane) -> int:
     return lane.missed + given_up
 
 
-def _progress(folder: LinkFolder, journal: Journal, lane: Lane, now_ms: int) -> dict[str, Any]:
+def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> dict[str, Any]:
     if lane.outgoing:
         goal, reached = lane.head, max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
     else:
         goal, reached = lane.theirs, lane.head
     oldest = (reached.parcels if lane.outgoing else lane.done) + 1
     return _name(lane) | {
-        "mirror": None if lane.outgoing else mirror_of(Address.parse(lane.route), folder.site).text,
-        "delivered": max(0, reached.events - _missed(lane)),
-        "backlog": max(0, goal.events - reached.events),
+        "mirror": None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
+        "delivered": max(0, reached.events + lane.early_events - _missed(lane)),
+        "backlog": max(0, goal.events - reached.events - lane.early_events),
         "backlog_bytes": max(0, goal.size_bytes - reached.size_bytes),
         "lag_s": max(0, now_ms - journal.entry(lane, oldest)[1]) / 1000 if oldest <= lane.head.parcels else 0,
         "missed": _missed(lane),
@@ -130,7 +143,7 @@ def _compare(settings: Settings, journal: Journal, lane: Lane) -> dict[str, Any]
 
 def _list_events(ranges: list[dict[str, Any]], parcel: Parcel, why: str) -> None:
     with contextlib.suppress(FrameRejected):
-        for header in batches_in(unpack(parcel.frames)):
+        for header in filter(events_of, map(Header.parse, unpack(parcel.frames))):
             source = {
                 "why": why,
                 "producer": header.sender_tag.hex(),

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.durable.messages import SIZE_BYTES, SIZE_BYTES_MIN
+from meshfold.mesh.sites.names import address_of
 from meshfold.security.capability import check_pattern, pattern_covers
 
-__all__ = ("Budget", "Rules", "covered", "parse_size")
+__all__ = ("ORDINARY", "Budget", "Rules", "covered", "parse_size")
 
 _UNITS: Final = {"B": 1, "kB": 10**3, "MB": 10**6, "GB": 10**9, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 _PERIODS_S: Final = {"s": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
+#: The rank of routes without priority, if others have priority.
+ORDINARY: Final = 65_535
 INTERVAL_S_MIN: Final = 0.05
 INTERVAL_S_MAX: Final = 3600
 
@@ -40,8 +43,8 @@ def covered(patterns: Iterable[str], address: str) -> bool:
 class Budget(msgspec.Struct, frozen=True):
     """Bytes that a site sends in each period. Periods are counted from 1970, so a day begins at midnight UTC."""
 
-    size_bytes: int
-    period_s: int
+    size_bytes: Annotated[int, msgspec.Meta(ge=1)]
+    period_s: Annotated[int, msgspec.Meta(ge=1)]
 
     @classmethod
     def parse(cls, text: str) -> Budget:
@@ -67,7 +70,7 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     routes: tuple[str, ...] = ()
     #: the routes that may enter
     accept: tuple[str, ...] = (">",)
-    #: the routes that are sent first, in this order
+    #: the routes that are sent first, in this order. This and the budget also hold for the other end, unless that has its own
     priority: tuple[str, ...] = ()
     budget: Budget | None = None
     #: how long events wait for the other site, and how long arrived ones are kept
@@ -76,9 +79,14 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keep_bytes: int = SIZE_BYTES
     #: the time between two checkpoints
     interval_s: float = 1.0
+    #: the routes whose newest events are sent first, and those whose metadata is sent ahead of the payloads
+    newest_first: tuple[str, ...] = ()
+    metadata_first: tuple[str, ...] = ()
+    #: whether the end is granted no key of the routes that leave. Otherwise it may read their metadata, for `why` and traces
+    blind: bool = False
 
     def __post_init__(self) -> None:
-        for pattern in (*self.routes, *self.accept, *self.priority):
+        for pattern in (*self.routes, *self.accept, *self.priority, *self.newest_first, *self.metadata_first):
             try:
                 check_pattern(pattern)
             except FrameRejected:
@@ -96,7 +104,7 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """`interval_s` in ms."""
         return int(self.interval_s * 1000)
 
-    def rank(self, address: str) -> int:
-        """Return the place of a route in `priority`; its length for a route without priority."""
-        places = (place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address))
-        return next(places, len(self.priority))
+    def rank(self, lane: str) -> int | None:
+        """Return the place of a lane's route in `priority`, or `ORDINARY`. None if no route has priority."""
+        places = (place for place, one in enumerate(self.priority) if pattern_covers(one, address_of(lane)))
+        return next(places, ORDINARY) if self.priority else None

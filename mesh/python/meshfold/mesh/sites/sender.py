@@ -6,16 +6,32 @@ only slow, or down, causes no repairs.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from meshfold.mesh.durable.position import Seen
 from meshfold.mesh.sites.journal import Journal, Lane
-from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, WINDOW_BYTES, Data, Mark, Offer, Parcel, Receipt
+from meshfold.mesh.sites.messages import (
+    IN_FLIGHT_MAX,
+    VOUCHERS_MAX,
+    WINDOW_BYTES,
+    Data,
+    Mark,
+    Offer,
+    Parcel,
+    Receipt,
+    short_voucher,
+)
+from meshfold.mesh.sites.names import address_of
+from meshfold.mesh.sites.rules import Rules, covered
 
 __all__ = ("Sender",)
 
 #: Intervals between the offers of a lane that waits for the budget, or is refused.
 WAITING_INTERVALS: Final = 10
+#: Gaps that newest first leaves behind. With so many it fills the last one before it goes on.
+GAPS_MAX: Final = 64
 
 
 class _Flight(NamedTuple):
@@ -27,7 +43,7 @@ class _Flight(NamedTuple):
 class Sender:
     """One outgoing lane, for as long as neither end restarts."""
 
-    def __init__(self, journal: Journal, lane: Lane, new_id: Callable[[], bytes]) -> None:
+    def __init__(self, journal: Journal, lane: Lane, rules: Rules, new_id: Callable[[], bytes]) -> None:
         self._journal = journal
         self.lane = lane
         self._new_id = new_id
@@ -36,7 +52,14 @@ class Sender:
         self._serial = self._answered = 0
         self._offered_ms: int | None = None
         self._unoffered_bytes = 0
-        self._next = 0
+        #: the priority of this end, or else that of the other
+        self.rank = self._own_rank = rules.rank(lane.route)
+        # The values of `latest` depend on their order.
+        self._newest_first = covered(rules.newest_first, address_of(lane.route)) and not lane.latest
+        self._receiver_full = False
+        #: the numbers that the receiver has or that are on their way, from 0
+        self._passed = Seen()
+        self._vouchers: deque[bytes] = deque(maxlen=VOUCHERS_MAX)
         self._flights: dict[int, _Flight] = {}
         self._lost: list[int] = []
 
@@ -64,25 +87,34 @@ class Sender:
         if not self._answered < receipt.serial <= self._serial:
             return
         self._answered, lane.refused = receipt.serial, receipt.refused
+        highest = max([head.parcels, *(last for _, last in receipt.early)])
         if receipt.refused:
             self.pause()
-        elif head.parcels > lane.head.parcels or self._journal.contradicts(lane, head):
+        elif highest > lane.head.parcels or self._journal.contradicts(lane, head):
             self._reset()
         else:
-            lane.theirs, lane.missed, lane.statement, lane.stated_ms = (
-                head,
-                receipt.missed,
-                statement,
-                wall_ms,
-            )
-            self._open, self._next = True, max(self._next, head.parcels + 1)
-            self._flights = {number: one for number, one in self._flights.items() if number > head.parcels}
-            overdue = {number for number, one in self._flights.items() if one.serial + 2 <= receipt.serial}
-            self._lost = sorted(overdue.difference(receipt.held), reverse=True)
+            lane.theirs, lane.missed, lane.early_events = head, receipt.missed, receipt.early_events
+            lane.statement, lane.stated_ms = statement, wall_ms
+            self.rank = receipt.rank if self._own_rank is None else self._own_rank
+            self._journal.totals.their_budget = receipt.budget
+            self._open, self._receiver_full = True, receipt.full
+            self._confirm(receipt)
+
+    def _confirm(self, receipt: Receipt) -> None:
+        arrived = Seen([(0, receipt.head.parcels), *(one for one in receipt.early if one[0] <= one[1])])
+        for first, last in arrived.ranges:
+            self._passed.add(first, last)
+        self.lane.sent.add(0, receipt.head.parcels)
+        flights = {
+            number: one for number, one in self._flights.items() if not arrived.leading(number, number)
+        }
+        overdue = (number for number, one in flights.items() if one.serial + 2 <= receipt.serial)
+        self._flights, self._lost = flights, sorted(overdue, reverse=True)
 
     def pause(self) -> None:
         """Free the window, and send nothing before the next receipt."""
-        self._open, self._next, self._flights, self._lost = False, 0, {}, []
+        self._open, self._passed, self._flights, self._lost = False, Seen(), {}, []
+        self._vouchers.clear()
 
     def _reset(self) -> None:
         """Begin another chain with the parcels that are here: one of the journals was rolled back or damaged."""
@@ -98,25 +130,31 @@ class Sender:
         :param room: whether the window has room; a lost parcel needs none
         """
         lane = self.lane
-        if (self._lost[-1] if self._lost else self._next) <= lane.floor.parcels:
+        if self._open and min([self._passed.ranges[0][1] + 1, *self._lost[-1:]]) <= lane.floor.parcels:
             self.pause()
+        overtakes = self._newest_first and not lane.chunked
         if self._lost:
             number = self._lost.pop()
-        elif (
-            self._open and room and self._next <= min(lane.head.parcels, lane.theirs.parcels + IN_FLIGHT_MAX)
-        ):
-            number, self._next = self._next, self._next + 1
+        elif self._open and room and len(self._flights) < IN_FLIGHT_MAX:
+            number = (
+                self._newest() if overtakes and not self._receiver_full else self._passed.ranges[0][1] + 1
+            )
         else:
             return None
-        parcel = self._journal.parcel(lane, number)
-        repair, lane.sent = number <= lane.sent, max(lane.sent, number)
-        # A repair is complete, because the missing voucher may be why the parcel was not taken.
-        if (
-            not repair
-            and number - 1 > lane.floor.parcels
-            and self._journal.parcel(lane, number - 1).voucher == parcel.voucher
-        ):
-            parcel = Parcel(parcel.events, b"", parcel.frames)
+        if not lane.floor.parcels < number <= lane.head.parcels:
+            return None
+        parcel, repair = self._journal.parcel(lane, number), bool(lane.sent.leading(number, number))
+        for numbers in (lane.sent, self._passed):
+            numbers.add(number, number)
+        if (short := short_voucher(parcel.voucher)) not in self._vouchers:
+            self._vouchers.append(short)
+        # A lost parcel is sent complete, because the missing voucher may be why it was not taken.
+        elif number not in self._flights:
+            parcel = Parcel(parcel.events, short, parcel.frames)
         self._flights[number] = _Flight(self._serial, len(parcel.frames))
         self._unoffered_bytes += len(parcel.frames)
-        return Data(lane.id, number, parcel), repair
+        return Data(lane.id, number, parcel, overtakes), repair
+
+    def _newest(self) -> int:
+        (first, last), head = self._passed.ranges[-1], self.lane.head.parcels
+        return head if last < head and len(self._passed.ranges) <= GAPS_MAX else first - 1

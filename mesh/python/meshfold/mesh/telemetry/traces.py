@@ -60,7 +60,9 @@ def trace_document(
 
 def merge(trace_id: str | None, documents: Iterable[dict[str, Any]]) -> dict[str, Any]:
     """Merge the spans that several nodes have of a trace."""
-    spans = [span for document in documents for span in document["spans"]]
+    # The spans of another site can come through several links.
+    found = (span for document in documents for span in document["spans"])
+    spans = list({(span["service"], span["span_id"], span["start_ns"]): span for span in found}.values())
     # The kind decides between equal times, so that a cause comes before its effect.
     order = {"PRODUCER": 0, "INTERNAL": 0, "CLIENT": 1, "SERVER": 2, "CONSUMER": 3}
     spans.sort(key=lambda span: (span["start_ns"], order[span["kind"]], span["service"]))

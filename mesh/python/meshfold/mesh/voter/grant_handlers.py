@@ -21,6 +21,7 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Versioned
+from meshfold.mesh.enrolment.link_grants import is_link_grant
 from meshfold.mesh.records import possession_request
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers, Responder
@@ -196,6 +197,8 @@ class GrantHandlers:
             noted = self._log.state.snapshot(GRANTS)
             if len(noted) >= GRANTS_MAX and not await self._delete_expired(noted):
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
+            if is_link_grant(grant):
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
             await self._log.put(key, grant.raw)
 
     async def _delete_expired(self, noted: Mapping[str, Versioned]) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from meshfold.core.ports import Versioned
+from meshfold.mesh.enrolment.link_grants import carried
 from meshfold.security import Epochs, Grant, Identity, PolicyRecord
 from meshfold.security.epochs import DEPTH
 from meshfold.security.key_tree import KEYED, path_of
@@ -58,6 +59,8 @@ def ended_revocations(
 def paths_of(grant: Grant) -> list[Path]:
     """The nodes of the key tree whose keys a grant gives. None is below another one."""
     paths = {path_of(one.pattern) for one in grant.capabilities if one.actions & KEYED}
+    # The other site of a link has keys, even if the link has none.
+    paths.update(map(path_of, carried([grant])))
     return sorted(
         path for path in paths if not any(path != other and path[: len(other)] == other for other in paths)
     )

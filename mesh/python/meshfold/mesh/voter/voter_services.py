@@ -31,6 +31,7 @@ from meshfold.mesh.voter.voter_changes import VoterChanges
 from meshfold.security import PolicyRecord
 
 if TYPE_CHECKING:
+    from meshfold.mesh.voter.site_handlers import SiteHandlers
     from meshfold.mesh.voter.store import StoreHandlers
 
 __all__ = ("VoterServices",)
@@ -96,6 +97,8 @@ class VoterServices:
         )
         grants = GrantHandlers(runtime, requester, responder, leader, control)
         MemberHandlers(runtime, leader, control)
+        leader.answers("site_vouch", lambda sender, args: self._sites(control).vouch(sender, args))
+        leader.answers("site_open", lambda sender, args: self._sites(control).open(sender, args))
         self._keys = KeyHandlers(runtime, requester, leader, control, self._policy_sync, self._clock_check)
         self._admissions = Admissions(runtime, self._voter_client, leader, control, grants)
         voter_list, issuers = self._policy_sync.voter_list, FormerIssuers(runtime, control, grants.revoking)
@@ -106,6 +109,12 @@ class VoterServices:
         self._subscriptions.append(await voter_list.serve())
         self._repeat("change of voters", LEAD_S, partial(self._follow_leader, control, changes))
         self._repeat("former issuers", FOLDER_S, issuers.revoke_due)
+
+    def _sites(self, control: Control) -> SiteHandlers:
+        """A mesh without links does not load them."""
+        from meshfold.mesh.voter.site_handlers import SiteHandlers
+
+        return SiteHandlers(self._runtime, control)
 
     def _repeat(self, subject: str, pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
         """Do some work regularly. Its errors are problems of this node, except for those that pass."""

@@ -29,6 +29,8 @@ from meshfold.mesh.durable.messages import (
     from_document,
     to_document,
 )
+from meshfold.mesh.enrolment.link_grants import carried, carries
+from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
 from meshfold.mesh.payloads.server import authorize
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.authorization import grants_about, require_action, require_admin
@@ -89,10 +91,12 @@ class StoreHandlers:
         self._jobs = [self._runtime.loop.create_task(one.run()) for one in (self._keeper, self._scrubber)]
 
     def _require(self, sender: Identity, action: Action, route: object) -> Address:
-        """Return the address of a route if the sender owns it, or may take the action."""
+        """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
         address, book = Address.parse(str(route)), self._runtime.book
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         owns = any(one.actions & Action.OWN and matches(one.pattern, address) for one in held)
+        if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
+            action = Action.REPLAY_READ
         book.require(sender.tag, Action.OWN if owns else action, address)
         return address
 
@@ -247,21 +251,22 @@ class StoreHandlers:
     async def routes(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""
         book = self._runtime.book
-        # Only what a grant names is decided, so that the other routes are not recorded as refusals.
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         patterns = {one.pattern for one in held if one.actions & Action.META_READ}
+        patterns.update(carried(book.grants_of(sender.tag)))
         return {
             "routes": {
                 text: (record.contract, record.secrecy)
                 for text, record in self._catalog.routes().items()
                 if any(pattern_covers(pattern, text) for pattern in patterns)
-                and book.decide(sender.tag, Action.META_READ, Address.parse(text)).allowed
             }
         }
 
     async def generation(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `durable_generation`."""
+        """Answer `durable_generation`. A link can have the stream checked first."""
         self._require(sender, Action.META_READ, args.get("route"))
+        if args.get("check") and sender.name.startswith(LINK_PREFIX):
+            await self._keeper.check()
         return {"generation": (await self._keeper.ledger()).head.generation}
 
     async def prove(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:

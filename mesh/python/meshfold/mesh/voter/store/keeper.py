@@ -42,6 +42,7 @@ class StreamKeeper:
         self._ledger: Ledger | None = None
         #: held while the ledger is checked, saved or replaced
         self._lock = asyncio.Lock()
+        self._checking = asyncio.Lock()
         self._opened = asyncio.Event()
 
     @property
@@ -56,6 +57,14 @@ class StreamKeeper:
             return ledger
         async with self.checked(None) as opened:
             return opened
+
+    async def check(self) -> None:
+        """Check the stream now. Those who ask meanwhile share that check. Raises as `checked`."""
+        shares = self._checking.locked()
+        async with self._checking:
+            if not shares:
+                async with self.checked(None):
+                    pass
 
     @contextlib.asynccontextmanager
     async def checked(self, address: str | None) -> AsyncGenerator[Ledger]:

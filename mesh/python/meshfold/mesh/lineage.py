@@ -7,7 +7,7 @@ from typing import Any
 
 from meshfold.core import Graph, event_id, parse_event_id
 
-__all__ = ("LineageWalk", "unknown_event")
+__all__ = ("DEPTH_MAX", "EVENTS_MAX", "LineageWalk", "filter_causes", "unknown_event")
 
 #: Bounds of one walk. What is deeper or beyond is left out, and the answer says so.
 DEPTH_MAX = 16
@@ -69,6 +69,13 @@ class LineageWalk:
         _, _, tag, _ = parse_event_id(event)
         route = self._graph.flow.route(tag)
         return unknown_event(event, self._name_of(producer), route.text if route else None)
+
+
+def filter_causes(tree: dict[str, Any], may_read: Callable[[str], bool]) -> dict[str, Any]:
+    """Return a tree without what it says about the routes that may not be read."""
+    if tree["route"] is not None and not may_read(tree["route"]):
+        return unknown_event(tree["event"], "")
+    return {**tree, "causes": [filter_causes(cause, may_read) for cause in tree["causes"]]}
 
 
 def unknown_event(event: str, node: str, route: str | None = None) -> dict[str, Any]:

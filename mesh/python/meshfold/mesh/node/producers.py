@@ -1,0 +1,102 @@
+"""`Producers`: asks the producer of an event for its causes, in this mesh or through the links to other sites."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from meshfold.core import parse_event_id
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
+from meshfold.mesh.lineage import DEPTH_MAX, EVENTS_MAX
+from meshfold.mesh.node.discovery import Discovery
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
+
+__all__ = ("Producers",)
+
+#: Timeout of the query to the next node, in seconds.
+ASK_S: Final = 2.0
+#: Seconds for all queries about one event to other sites.
+SITES_S: Final = 10.0
+
+Tree = dict[str, Any]
+
+
+class Producers:
+    """The queries of a node about causes."""
+
+    def __init__(self, runtime: Runtime, requester: Requester, discovery: Discovery) -> None:
+        self._runtime, self._requester, self._discovery = runtime, requester, discovery
+
+    async def ask(self, producer: bytes, event: str, depth: int) -> Tree | None:
+        """Return the part of the tree that a producer of this mesh has, or None if that is not available."""
+        directory = self._runtime.directory
+        with contextlib.suppress(MeshfoldError):
+            identity = directory.lookup(producer)
+            if identity is None or not directory.alive(producer):
+                identity = await self._discovery.find(id=producer.hex())
+            if identity is not None:
+                return await self._ask(identity, "why", event, depth, ASK_S)
+        return None
+
+    async def _ask(
+        self, node: Identity, command: str, event: str, depth: int, timeout_s: float
+    ) -> Tree | None:
+        try:
+            answer = await self._requester.ask(node, command, {"event": event, "depth": depth}, timeout_s)
+        except MeshfoldError:
+            return None
+        # A producer that no longer retains the event still knows its route.
+        return answer if answer["known"] or answer["route"] else None
+
+    async def complete(
+        self, tree: Tree, causes: Callable[[str, int], Awaitable[Tree]], depth: int = DEPTH_MAX
+    ) -> Tree:
+        """Fill in what other sites know of the unknown events in a tree. Only the node that began a query waits for them.
+
+        :param causes: walks this mesh, where the causes return to it
+        """
+        waiting = deque(_unknown_in(tree, depth))
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            async with asyncio.timeout(SITES_S):
+                living = (await self._discovery.everyone()).living if waiting else []
+                links = [
+                    one
+                    for one in living
+                    if one.name.startswith(LINK_PREFIX) and not self._runtime.is_ours(one)
+                ]
+                for _ in range(EVENTS_MAX):
+                    if not (waiting and links):
+                        break
+                    leaf, left = waiting.popleft()
+                    producer = parse_event_id(leaf["event"])[0]
+                    if producer == self._runtime.identity.tag or self._runtime.directory.lookup(producer):
+                        leaf.update(await causes(leaf["event"], left))
+                    else:
+                        leaf.update(await self._ask_sites(links, leaf["event"], left))
+                    waiting.extend(_unknown_in(leaf, left) if leaf["known"] else ())
+        return tree
+
+    async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Tree:
+        tasks = [asyncio.create_task(self._ask(link, "site_why", event, depth, SITES_S)) for link in links]
+        try:
+            for answer in asyncio.as_completed(tasks):
+                if (tree := await answer) is not None:
+                    return tree
+        finally:
+            for task in tasks:
+                task.cancel()
+        return {}
+
+
+def _unknown_in(tree: Tree, depth: int) -> list[tuple[Tree, int]]:
+    """Return the unknown events, each with the depth that is left below it."""
+    if depth <= 0:
+        return []
+    below = [one for cause in tree["causes"] for one in _unknown_in(cause, depth - 1)]
+    return below if tree["known"] else [(tree, depth)]

@@ -1,0 +1,143 @@
+"""`Collector`: the sealed frames of a durable route or of a mirror, verified, with vouchers, and each once. It decrypts none."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final
+
+import msgspec
+from meshfold.core import Route
+from meshfold.core.errors import FrameRejected
+from meshfold.core.model.registry import Action
+from meshfold.mesh.durable import Follower, Position
+from meshfold.mesh.durable.entry_reader import Delivery
+from meshfold.mesh.enrolment.link_grants import is_mirror
+from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
+from meshfold.mesh.sites.messages import encode, events_of
+from meshfold.mesh.sites.mirror import unwrap
+from meshfold.mesh.sites.names import mirror_of
+from meshfold.mesh.sites.parts import Parts
+from meshfold.mesh.sites.vouchers import Vouch, Vouchers
+from meshfold.security import Header
+from meshfold.security.epochs import unpack_vector
+
+__all__ = ("Collector",)
+
+#: Frames are collected up to this size.
+PARCEL_BYTES: Final = 64 * 1024
+
+
+class _Place(msgspec.Struct, array_like=True):
+    """Where a collector continues: in the store, by the counters of frames, and by the numbers of events."""
+
+    store: Position = msgspec.field(default_factory=Position)
+    frames: Position = msgspec.field(default_factory=Position)
+    events: Position = msgspec.field(default_factory=Position)
+    skipped: int = 0
+
+
+class Collector(Follower):
+    """Collects the frames of one route. After an error or a cancellation, make a new one from the last `place`.
+
+    :param recipient: the record of the other site's voters
+    :param peer: the fingerprint of the other site, whose own frames are not sent back
+    """
+
+    def __init__(self, parts: Parts, route: Route[Any], place: bytes, recipient: bytes, peer: str) -> None:
+        self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
+        log, position = parts.durable.log, self._place.store
+        super().__init__(
+            parts.runtime, parts.policy_sync, log.proofs, log.entries([route], position), [route], position
+        )
+        self._log, self._route, self._recipient, self._peer = log, route, recipient, peer
+        self._vouchers = Vouchers(parts.voter_client)
+        #: frames with a valid signature, each with the voucher that it came with, if any
+        self._found: list[tuple[bytes, bytes]] = []
+        self._found_bytes = 0
+
+    @property
+    def place(self) -> bytes:
+        """The place behind the frames that `collect` has returned."""
+        return encode(self._place)
+
+    @property
+    def skipped(self) -> int:
+        """Events that are missing between the collected ones."""
+        return self._place.skipped
+
+    def _action(self, route: Route[Any]) -> Action:
+        return Action.REPLAY_READ
+
+    async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> None:
+        opener, tag = self._runtime.opener, Header.parse(frame).sender_tag
+        if not is_mirror(route.address):
+            opener.verify_stored(
+                route.addr, frame, await self._proofs.writer(route.addr, tag, entry), route.secrecy
+            )
+            self._found.append((b"", frame))
+        elif (
+            tag != self._runtime.identity.tag
+            and (batch := await super()._take(entry, route, frame)) is not None
+        ):
+            mirrored = unwrap(batch)
+            voucher = self._vouchers.check(mirrored.voucher)
+            if mirrored.fingerprint not in ("", voucher.fingerprint):
+                raise FrameRejected("cluster", "the voucher is not from the site that sent it")
+            if (
+                mirror_of(voucher.address, route.addr.owner.removeprefix(LINK_PREFIX)).address
+                != route.address
+            ):
+                raise FrameRejected("route", "the voucher is about another route")
+            for inner in mirrored.frames if voucher.fingerprint != self._peer else ():
+                header, _ = opener.verify_stored(voucher.address, inner, voucher.producer, "none")
+                # Such a copy could not be opened, and would displace the one that comes another way.
+                if unpack_vector(header.key_epochs) != voucher.vector:
+                    raise FrameRejected("epoch", "the voucher has other keys")
+                self._found.append((voucher.raw, inner))
+        self._found_bytes += len(frame)
+
+    async def collect(self, linger_s: float, *, latest: bool) -> list[tuple[bytes, bytes]]:
+        """Return the next (voucher, frame) and those that follow soon; none if there are none for a while.
+
+        Raises as `Follower.next` and `Vouchers.write`.
+        """
+        await self.poll()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(linger_s) as linger:
+                while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
+                    await self.poll()
+        found, self._found, self._found_bytes = self._found, [], 0
+        state = await self._log.state(self._route) if latest and found else None
+        new: list[tuple[bytes, bytes]] = []
+        for theirs, frame in found:
+            header, token = Header.parse(frame), state.token if state else 0
+            query = Vouch(
+                self._recipient, self._route.address, header.sender_tag, header.key_epochs, token, theirs
+            )
+            try:
+                voucher = await self._vouchers.write(query)
+            except FrameRejected as error:
+                self._runtime.refusals.reject(error.reason, self._route.text)
+                continue
+            if self._is_new(header, self._vouchers.check(voucher).fingerprint):
+                new.append((voucher, frame))
+        return new
+
+    def _is_new(self, header: Header, site: str) -> bool:
+        """Note a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
+        place, source = self._place, bytes.fromhex(site) + header.sender_tag + header.incarnation
+        frames, number = place.frames.touch(source + header.generation.to_bytes(4)), header.frame_ctr // 2 + 1
+        if frames.leading(number, number):
+            return False
+        follows, late = number == frames.last + 1, number < frames.last
+        frames.add(number, number)
+        if count := events_of(header):
+            events = place.events.touch(source)
+            if late and events.ranges and events.ranges[0][0] < header.first_seq:
+                place.skipped = max(0, place.skipped - count)
+            elif events.ranges and not follows:
+                below = events.ranges[0][0] - header.first_seq - count
+                place.skipped = min(2**60, place.skipped + max(0, below, header.first_seq - events.last - 1))
+            events.add(header.first_seq, header.first_seq + count - 1)
+        return True

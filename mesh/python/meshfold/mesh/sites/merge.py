@@ -1,0 +1,178 @@
+"""`Merge`: reads a `latest` route of several sites, and publishes one value for each key."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from meshfold._native import forget_producer
+from meshfold.core import Event, Graph, Route
+from meshfold.core.errors import DecodeError, EncodeError, QueueFull, WiringError, WouldBlock
+from meshfold.core.model.registry import Action, Taint
+from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.durable import Position, StoredBatch
+from meshfold.mesh.durable.latest import LatestRead
+from meshfold.mesh.durable.options import ReadOptions
+from meshfold.mesh.durable.values import Values
+from meshfold.mesh.runtime.audit_log import PENDING_EACH_MAX
+from meshfold.mesh.sites.merge_rules import Merged, Written, merge
+from meshfold.mesh.sites.names import mirror_of
+from meshfold.mesh.sites.parts import Parts
+from meshfold.mesh.sites.reader import SiteSource
+
+__all__ = ("Merge",)
+
+#: Keys of one site. Values of further ones are refused, and counted as `limit`.
+KEYS_MAX: Final = 1_000_000
+#: Seconds before a value is published again that a full reader refused.
+FULL_S: Final = 0.05
+
+
+class _SiteValues(LatestRead):
+    """The latest events of one site. They are decoded in a graph of their own, so observers of the route do not get them."""
+
+    def __init__(self, parts: Parts, route: Route[Any], site: str | None, wake: Callable[[], None]) -> None:
+        source = parts.durable.log if site is None else SiteSource(parts, route, site)
+        super().__init__(parts.runtime, source, route, ReadOptions("latest", None, None, site))
+        self._wake, self._graph = wake, Graph()
+        self._decoder = self._graph.links.inlet(route)
+        self.written: dict[str | None, Written] = {}
+        self.changed: set[str | None] = set()
+
+    @property
+    def failure(self) -> BaseException | None:
+        return self._failure
+
+    def _recover(self) -> None:
+        super()._recover()
+        self._wake()
+
+    def _fail(self, error: BaseException) -> None:
+        super()._fail(error)
+        self._wake()
+
+    async def _deliver(self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = ()) -> None:
+        values, reject = Values(Position()), self._runtime.refusals.reject
+        values.apply(batch)
+        self._runtime.clock.witness(batch.hlc)
+        for value in values:
+            if (event := self._decode(value)) is None:
+                reject("decode", self.route.text)
+            elif event.key not in self.written and len(self.written) >= KEYS_MAX:
+                reject("limit", self.route.text)
+            else:
+                self.written[event.key] = Written(event, batch.hlc)
+                self.changed.add(event.key)
+        self._wake()
+
+    def _decode(self, value: StoredBatch) -> Event[Any] | None:
+        ids, payload = (value.producer, value.incarnation), value.upcast(self._runtime.refusals.reject)
+        self._decoder.expect(*ids, value.first_seq - 1)
+        try:
+            taken = self._decoder.push(
+                value.meta, payload, producer=ids[0], incarnation=ids[1], taints=self._taints
+            )
+            event = self._graph.latest(self.route)
+            if not taken.delivered or event is None or event.payload is None:
+                return None
+            self.route.schema.decode(event.payload)
+        except DecodeError:
+            return None
+        finally:
+            forget_producer(self._graph, self.route, *ids)
+        return event
+
+
+class Merge(Bridge):
+    """See `Node.merge`. It is ready when it has published the stored values of all sites, and fails while a site cannot be read."""
+
+    def __init__(
+        self, parts: Parts, route: Route[Any], sites: Sequence[str | None], into: Route[Any]
+    ) -> None:
+        runtime = self._runtime = parts.runtime
+        names = {site and site.partition("@")[0] for site in sites}
+        if isinstance(sites, str) or not 0 < len(names) == len(sites):
+            raise WiringError(
+                "a merge needs a list of different sites", fix='write [None, "oslo"]', item="sites"
+            )
+        if into.address == route.address:
+            raise WiringError(
+                "merged values would count as this site's own", fix="use another route", item="into"
+            )
+        for name in names:
+            for action in (Action.META_READ, Action.PAYLOAD_OPEN):
+                runtime.require(action, route if name is None else mirror_of(route.addr, name))
+        super().__init__(into, runtime.loop)
+        self._input, self._wake = route, asyncio.Event()
+        self._sites = [_SiteValues(parts, route, site, self._wake.set) for site in sites]
+        #: for each key the ids of the events that its value comes from, and of those that lost
+        self._published: dict[str | None, tuple[list[str], list[str]]] = {}
+        self._delivered = self._conflicts = 0
+        for one in self._sites:
+            one.start()
+        self._start(self._run)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """The values that were `delivered`, and the events that lost in `conflicts`."""
+        return {"delivered": self._delivered, "conflicts": self._conflicts}
+
+    async def _run(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            if failures := [one.failure for one in self._sites if one.failure is not None]:
+                self._fail(failures[0])
+            elif all(one.state == "ready" for one in self._sites):
+                for one in self._sites:
+                    keys, one.changed = one.changed, set()
+                    for key in keys:
+                        await self._update(key)
+                        await asyncio.sleep(0)
+                self._recover()
+
+    async def _update(self, key: str | None) -> None:
+        merged = merge(
+            self._input.schema.merge, [one.written[key] for one in self._sites if key in one.written]
+        )
+        ids = [one.id for one in merged.parents], [one.id for one in merged.losers]
+        before, self._published[key] = self._published.get(key, ([], [])), ids
+        for loser in set(ids[1]).difference(before[1]):
+            await self._audit(loser, ids[0][0])
+        if ids != before:
+            await self._publish(key, merged)
+
+    async def _audit(self, loser: str, winner: str) -> None:
+        audit, rule = self._runtime.audit, self._input.schema.merge or "owner"
+        audit.note(self._runtime.name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
+        self._conflicts += 1
+        if not self._conflicts % (PENDING_EACH_MAX // 8):
+            # Too many entries between two writes would only be counted. The log itself reports a disk that fails.
+            with contextlib.suppress(OSError):
+                await audit.flush()
+
+    async def _publish(self, key: str | None, merged: Merged) -> None:
+        # The parents are not in this graph, so it does not know their taints.
+        taints: list[str] = [taint for one in merged.parents for taint in one.taints]
+        taints += [Taint.COHERENCE_CONFLICT] if merged.losers else []
+        time = max(one.time for one in merged.parents)
+        while True:
+            try:
+                self._runtime.graph.try_publish(
+                    self.route, merged.value, key=key, time=time, parents=merged.parents, taints=taints
+                )
+                self._delivered += 1
+            except EncodeError:
+                self._runtime.refusals.reject("schema", self.route.text)
+            except (QueueFull, WouldBlock):
+                await asyncio.sleep(FULL_S)
+                continue
+            return
+
+    async def _close(self) -> None:
+        await self._stop_jobs()
+        self._state = "closed"
+        for one in self._sites:
+            await one.close()

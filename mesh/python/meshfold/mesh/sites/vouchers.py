@@ -1,0 +1,100 @@
+"""`Vouchers`: asks this mesh's voters to write and to open vouchers, and remembers the answers."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import lru_cache
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.durable.messages import from_document, to_document
+from meshfold.mesh.durable.proofs import ASK_S, PENDING_S
+from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold.security.voucher import Voucher
+
+__all__ = ("Keys", "OpenVoucher", "Vouch", "Vouched", "Vouchers")
+
+#: Answers that are remembered for one route.
+VOUCHERS_MAX: Final = 256
+
+
+class Vouch(msgspec.Struct, frozen=True):
+    """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
+
+    recipient: bytes
+    route: str
+    producer: bytes = b""
+    key_epochs: Annotated[bytes, msgspec.Meta(min_length=14, max_length=14)] = bytes(14)
+    #: the route's fencing token; a new one needs a new voucher
+    token: int = 0
+    voucher: bytes = b""
+
+
+class Vouched(msgspec.Struct):
+    """A voucher, or the reason why there will never be one."""
+
+    voucher: bytes = b""
+    refused: str = ""
+
+
+class OpenVoucher(msgspec.Struct, frozen=True):
+    """The query `site_open`."""
+
+    mirror: str
+    voucher: bytes
+    payloads: bool
+
+
+class Keys(msgspec.Struct):
+    """The keys of a voucher by class, or the reason why it is invalid."""
+
+    keys: dict[str, bytes] = {}
+    refused: str = ""
+
+    def __repr__(self) -> str:
+        return "Keys(REDACTED)"
+
+
+T = TypeVar("T", Vouched, Keys)
+
+
+class Vouchers:
+    """The vouchers of one route. Its calls wait for the voters."""
+
+    def __init__(self, voters: VoterClient) -> None:
+        self._voters = voters
+        self._answers: dict[Vouch | OpenVoucher, Any] = {}
+        self.check = lru_cache(VOUCHERS_MAX)(Voucher.check)
+
+    async def write(self, query: Vouch) -> bytes:
+        """Return a voucher for the other site of a link.
+
+        :raises FrameRejected: if the producer never owned the route, or the epoch or the voucher is invalid
+        :raises GrantDenied: if this node may not carry the route to that site
+        :raises WiringError: if the route is shreddable
+        """
+        return (await self._ask("site_vouch", query, Vouched)).voucher
+
+    async def open(self, query: OpenVoucher) -> dict[str, bytes]:
+        """Return the keys of a voucher by class.
+
+        :raises FrameRejected: if it is invalid, or not for this mirror
+        :raises GrantDenied: if this node may not read the mirror, or is the end of a link
+        """
+        return (await self._ask("site_open", query, Keys)).keys
+
+    async def _ask(self, command: str, query: Vouch | OpenVoucher, kind: type[T]) -> T:
+        answer: T | None = self._answers.pop(query, None)
+        while answer is None:
+            try:
+                answer = from_document(await self._voters.ask(command, to_document(query), ASK_S), kind)
+            except (*TRANSIENT, FrameRejected):
+                # A forged answer says nothing about the voucher.
+                await asyncio.sleep(PENDING_S)
+        if answer.refused:
+            raise FrameRejected(answer.refused, "the voters refuse the voucher")
+        self._answers[query] = answer
+        if len(self._answers) > VOUCHERS_MAX:
+            del self._answers[next(iter(self._answers))]
+        return answer

@@ -1,0 +1,268 @@
+"""Links over other paths and machines than the usual ones, and under attack."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+from linking import (
+    MARKER,
+    RULES,
+    arrivals,
+    broker_client,
+    command,
+    document,
+    end,
+    folder_of,
+    forge,
+    pair,
+    relay_server,
+    site,
+)
+from meshfold.core.ports import Message
+from meshfold.mesh import sites
+from meshfold.mesh.enrolment.link_grants import carries, is_link_grant
+from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
+from meshfold.mesh.sites import invitation
+from meshfold.mesh.sites.importer import Importer
+from meshfold.mesh.sites.journal import open_journal
+from meshfold.mesh.transport import NatsTransport
+from separate_folders import founded
+from storing import BLOBS, COUNTS, collect, eventually, store, values
+from waiting import WAIT_S
+
+pytestmark = pytest.mark.slow
+
+
+def free_addresses(count: int) -> list[str]:
+    with contextlib.ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
+
+
+async def test_a_link_works_through_a_leaf_node_and_a_gateway(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    leaves, east, west = free_addresses(3)
+    gateways = [{"name": "east", "url": f"nats://{east}"}, {"name": "west", "url": f"nats://{west}"}]
+    system: dict[str, Any] = {"accounts": {"SYS": {}}, "system_account": "SYS"}
+    configs = {
+        "west": system | {"gateway": {"name": "west", "listen": west, "gateways": gateways}},
+        "east": system
+        | {
+            "gateway": {"name": "east", "listen": east, "gateways": gateways},
+            "leafnodes": {"listen": leaves},
+        },
+        "leaf": {"leafnodes": {"remotes": [{"url": f"nats://{leaves}"}]}},
+    }
+    with contextlib.ExitStack() as stack:
+        urls: dict[str, str] = {}
+        for name, config in configs.items():
+            (tmp_path / name).write_text(json.dumps(config, indent=1))
+            urls[name] = stack.enter_context(relay_server(tmp_path, "-c", str(tmp_path / name)))
+        async with (
+            site(tmp_path, "oslo") as oslo,
+            site(tmp_path, "bergen") as bergen,
+            oslo.node("edge") as edge,
+        ):
+            assert oslo.context is not None and bergen.context is not None
+            sites.join(
+                bergen.context,
+                sites.invite(oslo.context, "bergen", urls["west"], RULES),
+                RULES,
+                relay=urls["leaf"],
+            )
+            async with end(oslo, bergen), end(bergen, oslo):
+                await store(edge, shared := edge.share(COUNTS, contract="at_least_once"), [1])
+                await shared.reached("replicated", WAIT_S)
+                assert values(await arrivals(bergen, 1)) == [1]
+
+
+async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_missed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    (address,) = free_addresses(1)
+    async with (
+        pair(tmp_path, f"nats://{address}") as (oslo, bergen),
+        oslo.node("edge") as edge,
+        bergen.node("reader") as reader,
+    ):
+        shared, folder = edge.share(COUNTS, contract="at_least_once"), folder_of(oslo, bergen)
+        events, bridge = collect(reader), reader.read(COUNTS, site="oslo")
+        async with end(oslo, bergen):
+            async with end(bergen, oslo, address):
+                await store(edge, shared, [1])
+                await shared.reached("replicated", WAIT_S)
+            await store(edge, shared, [2, 3])
+            await eventually(lambda: sites.status(folder)["routes"][0]["backlog"] == 2)
+        with open_journal(folder.journal) as journal:
+            journal.prune(journal.outgoing[COUNTS.address], 2**60, RULES.keep_bytes)
+            journal.commit()
+        async with end(oslo, bergen), end(bergen, oslo, address):
+            await store(edge, shared, [4])
+            await eventually(lambda: values(events) == [1, 4])
+        assert bridge.counters["dropped"] == {"site_expired": 2}
+
+
+async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
+    tmp_path: Path, relay: str
+) -> None:
+    async with (
+        founded(tmp_path, "hub", "v2", "v3") as plant,
+        site(tmp_path, "bergen") as bergen,
+        asyncio.TaskGroup() as tasks,
+    ):
+        await plant.join("link-bergen", "edge")
+        context, edge = plant.context("link-bergen"), plant.nodes["edge"]
+        assert bergen.context is not None
+        folder = sites.join(bergen.context, sites.invite(context, "bergen", relay, RULES, name="oslo"), RULES)
+        async with bergen.node("link-oslo") as theirs, bergen.node("edge") as producer:
+            ends = [
+                tasks.create_task(sites.run_link(*one))
+                for one in ((plant.nodes["link-bergen"], "bergen"), (theirs, "oslo"))
+            ]
+            words = "grant", "bergen", folder.read().invitation, "--route"
+            await eventually(
+                lambda: " ".join(words) in str(sites.status(sites.LinkFolder(context.state_dir, "bergen")))
+            )
+            assert (await document(await command(plant.context("hub").save(), *words, "edge/line/>")))[
+                "grants"
+            ]
+            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+            assert values(await arrivals(bergen, 1)) == [1]
+            await plant.stop("hub")
+            await store(producer, producer.share(COUNTS, contract="at_least_once"), [2])
+            events = collect(edge)
+            edge.read(COUNTS, site="bergen")
+            await eventually(lambda: values(events) == [2])
+            for task in ends:
+                task.cancel()
+            await asyncio.wait(ends)
+
+
+async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    monkeypatch.setattr(invitation, "IDENTITY_MS", GRANT_MS // 10)
+    async with site(tmp_path, "oslo") as oslo:
+        assert oslo.context is not None
+        sites.invite(oslo.context, "bergen", "nats://127.0.0.1:1", RULES)
+        async with oslo.node("link-bergen") as link, oslo.node("operator") as operator:
+            book, tag = link.session.runtime.book, bytes.fromhex(link.id)
+            first, renewed = sorted(
+                filter(is_link_grant, book.grants_of(tag)), key=lambda one: one.not_after_ms
+            )
+            assert renewed.not_after_ms - first.not_after_ms > GRANT_MS // 2
+            await operator.query("grant_revoke", node="hub", id=first.hash.hex(), timeout=WAIT_S)
+            await eventually(lambda: not carries(book.grants_of(tag), COUNTS.address))
+        async with oslo.node("link-bergen") as link:
+            assert not carries(link.session.runtime.book.grants_of(tag), COUNTS.address)
+
+
+async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_intervals(
+    tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generations, check = list[str](), Importer.check
+
+    def once_in_each_interval(importer: Importer, generation: str) -> None:
+        generations.append(generation)
+        check(importer, generation)
+
+    async def call(what: str, **body: Any) -> Any:
+        answer = json.loads(
+            (await broker.request(f"$JS.API.STREAM.{what}", json.dumps(body).encode(), timeout_s=WAIT_S)).data
+        )
+        assert "error" not in answer or what.startswith("CREATE"), "the voters may create one first"
+        return answer
+
+    async def lose(how: str) -> None:
+        (name,) = (await call("NAMES"))["streams"]
+        config, before = (await call(f"INFO.{name}"))["config"], generations[-1]
+        if how == "rolled back":
+            last = await call(f"MSG.GET.{name}", last_by_subj=config["subjects"][0])
+            await call(f"MSG.DELETE.{name}", seq=last["message"]["seq"])
+        else:
+            await call(f"DELETE.{name}")
+        if how == "recreated":
+            await call(f"CREATE.{name}", **config)
+        generations.clear()
+        await eventually(lambda: len(generations) >= 2)
+        assert generations[1] != before
+
+    monkeypatch.setattr(Importer, "check", once_in_each_interval)
+    async with (
+        pair(tmp_path, relay) as (oslo, bergen),
+        oslo.node("edge") as edge,
+        end(oslo, bergen),
+        end(bergen, oslo),
+    ):
+        broker = await broker_client(bergen)
+        try:
+            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+            await arrivals(bergen, 1)
+            await eventually(lambda: generations)
+            for how in ("rolled back", "deleted", "recreated"):
+                await lose(how)
+                assert values(await arrivals(bergen, 1)) == [1]
+        finally:
+            await broker.close()
+
+
+async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attempts(
+    tmp_path: Path, relay: str
+) -> None:
+    """The attacker sees every message and file of the three servers, and writes to every subject and into both streams."""
+    rng, forged = random.Random(0), set[bytes]()
+    async with pair(tmp_path, relay) as meshes, contextlib.AsyncExitStack() as stack:
+        clients = [
+            NatsTransport(relay, name="attacker", inbox_prefix="attacker"),
+            *[await broker_client(one) for one in meshes],
+        ]
+        await clients[0].connect()
+        seen: list[list[Message]] = [[], [], []]
+        for client, messages in zip(clients, seen, strict=True):
+            stack.push_async_callback(client.close)
+            await client.subscribe(">", messages.append)
+        edges, readers = [
+            [await stack.enter_async_context(one.node(name)) for one in meshes] for name in ("edge", "reader")
+        ]
+        sent, got = ([collect(node, BLOBS) for node in nodes] for nodes in (edges, readers[::-1]))
+        for reader, (mesh, other) in zip(readers, (meshes, meshes[::-1]), strict=True):
+            await stack.enter_async_context(end(mesh, other))
+            reader.read(BLOBS, site=other.name)
+        for attack in (True,) * 5 + (False,):
+            for edge in edges:
+                await store(
+                    edge,
+                    edge.share(BLOBS, contract="at_least_once"),
+                    [MARKER + rng.randbytes(8)],
+                    MARKER.decode(),
+                )
+            await eventually(lambda: all(len(events) >= len(sent[0]) for events in got))
+            real = [
+                [one for one in some if one.data and one.data not in forged and one.subject[0] != "$"]
+                for some in seen
+            ]
+            for number in range(2000 * attack):
+                target, other = rng.choice(real[number % 3]), rng.choice(rng.choice(real))
+                forged.add(data := forge(rng, target.data, other.data))
+                await clients[number % 3].publish(target.subject, data, headers=target.headers)
+                await asyncio.sleep(0)
+        for published, arrived in zip(sent, got, strict=True):
+            for field in ("id", "value", "time", "key"):
+                assert [getattr(one, field) for one in arrived] == [getattr(one, field) for one in published]
+        assert all(reader.session.runtime.refusals.rejected for reader in readers)
+        assert sites.status(folder_of(*meshes))["rejected"]
+        files = [path.read_bytes() for mesh in meshes for path in mesh.state_dir.glob("server/**/*.blk")]
+        known = b"".join((*files, *(one.data for some in seen for one in some)))
+        keys = [edge.session.runtime.keyring.key_for(one, BLOBS.addr)[0] for edge in edges for one in "md"]
+        assert files and not any(secret in known for secret in (MARKER, *keys))
