@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -69,6 +70,8 @@ async def test_every_view_has_a_url_and_is_readable_at_every_width_and_theme(
     for view, url in (await plant.pages()).items():
         await visit(page, url)
         await expect(page.locator("main")).to_contain_text(SHOWS[view])
+        if view in ("map", "routes", "route", "health"):
+            await expect(page.locator(".age").first).to_have_text(re.compile(r"\d s"))
         for width, theme in ((375, "dark"), (1024, "light"), (2560, "dark")):
             await page.set_viewport_size({"width": width, "height": 800})
             await page.emulate_media(color_scheme=theme)
@@ -114,6 +117,24 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
     page.once("dialog", lambda dialog: dialog.accept())
     await page.get_by_role("button", name="Revoke").first.click()
     await expect(page.locator("main")).to_contain_text("revoked")
+
+
+async def test_a_leader_steps_down(page: Page, plant: Plant) -> None:
+    election = plant.nodes["panel"].election("shift")
+    lease = await election.campaign(lease=30.0)
+    await visit(page, (await plant.pages())["health"])
+    page.once("dialog", lambda dialog: dialog.accept())
+    async with page.expect_response("**/api/actions/step-down?of=shift") as answer:
+        await page.get_by_role("row", name="shift").get_by_role("button", name="Step down").click()
+    assert (await answer.value).ok
+    await lease.ended()
+
+
+async def test_networks_show_templates_threads_and_a_stopped_actor(page: Page, plant: Plant) -> None:
+    await visit(page, (await plant.pages())["networks"])
+    await expect(page.locator(".box .title")).to_have_count(5)
+    await expect(page.locator(".box.bad")).to_contain_text("label: stopped · 1 failed")
+    await expect(page.get_by_label("quality/good to quality/label")).to_have_text("2 queued")
 
 
 async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_figures(

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,31 @@ def test_a_new_app_passes_its_tests_and_is_not_overwritten(tmp_path: Path) -> No
     (tmp_path / "app/sensor.py").write_text("mine")
     assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 2
     assert (tmp_path / "app/sensor.py").read_text() == "mine"
+
+
+@pytest.mark.slow
+def test_a_new_app_runs_in_both_ways_and_stops_on_sigterm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    assert run(*MESHFOLD, "new", "app", cwd=tmp_path).returncode == 0
+    start = partial(subprocess.Popen, cwd=tmp_path / "app", stdout=subprocess.PIPE, text=True)
+    service = ("node", "run", "--dir", tmp_path / "state", "--name", "sensor", "--app", "sensor:app")
+    with (
+        LocalMesh(tmp_path / "state") as mesh,
+        mesh.node("hub"),
+        start((Path(sys.executable).with_name("meshfold"), *service)) as sensor,
+        start(
+            (sys.executable, "monitor.py"),
+            env=os.environ | {"MESHFOLD_CONTEXT": str(tmp_path / "state/context.json")},
+        ) as monitor,
+    ):
+        try:
+            assert monitor.stdout.readline().endswith(" C\n")
+        finally:
+            sensor.terminate()
+            monitor.terminate()
+        assert (sensor.wait(), monitor.wait()) == (0, 0)
 
 
 def open_feed(link: str) -> Any:

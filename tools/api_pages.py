@@ -31,11 +31,11 @@ def packages() -> dict[str, dict[str, Any]]:
 def programs() -> Iterator[tuple[str, str]]:
     """Yield the code that tests run, each with a reference to it: sections of the manual, then examples."""
     for path in sorted(ROOT.glob("docs/*/*.md"), key=lambda path: (path.parent.name != "recipes", path)):
-        for part in path.read_text("utf-8").removeprefix("# ").split("\n## "):
+        for part in re.split(r"^##? (?=.*\n\n)", path.read_text("utf-8"), flags=re.MULTILINE)[1:]:
             title = part.partition("\n")[0]
             anchor = "-".join(re.sub(r"[^\w\- ]", "", title.lower()).split())
             link = f"[{title}](../../{path.parent.name}/{path.name}#{anchor})"
-            yield link, "".join(re.findall(r"```python\n(.*?)```", part, re.DOTALL))
+            yield link, "".join(re.findall(r"```py(?:thon)?\n(.*?)```", part, re.DOTALL))
     for path in sorted(ROOT.glob("examples/[0-9]*/*.py")):
         yield f"`{path.relative_to(ROOT).as_posix()}`", path.read_text("utf-8")
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Build both wheels, install them into an empty environment outside the checkout, and run a short mesh there.
+# Build both wheels, install them into an empty environment outside the checkout, and do there what a new user does first.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD

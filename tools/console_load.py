@@ -47,15 +47,16 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
     names = ["hub", *(f"node-{number:02}" for number in range(1, options.nodes))]
     nodes = [await stack.enter_async_context(mesh.node(name)) for name in names]
     publishers: list[Callable[[float], object]] = []
-    for number in range(options.routes):
-        place = 1 + number % (options.nodes - 1)
-        one = route(names[place], "load", f"r{number}", schema=Schema.float())
-        nodes[place].share(one)
-        publishers.append(partial(nodes[place].graph.publish, one))
-        publishers[-1](1.0)
-        nodes[(place - 1) // options.fan_in].read(one)
-        if place == 1:
-            await asyncio.sleep(0.1)
+    for place in range(1, options.nodes):
+        owner, reader = nodes[place], nodes[(place - 1) // options.fan_in]
+        say(f"sharing the routes of {owner.name}")
+        for number in range(place - 1, options.routes, options.nodes - 1):
+            one = route(owner.name, "load", f"r{number}", schema=Schema.float())
+            owner.share(one)
+            owner.graph.publish(one, 1.0)
+            reader.read(one)
+            publishers.append(partial(owner.graph.publish, one))
+        await asyncio.sleep(0.1)
 
     async def keep_publishing() -> None:
         for publish in itertools.cycle(publishers):

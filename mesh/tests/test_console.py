@@ -20,8 +20,8 @@ from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.console.schedule import PERIODS_S, STEP_S, Schedule
 from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.cli.voters import ask_voters
+from meshfold.mesh.flow_totals import totals_of
 from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.node.flow_totals import totals_of
 from waiting import WAIT_S, until
 
 counts, secret = (route("hub", "line", name, schema=Schema.int()) for name in ("counts", "secret"))

@@ -17,8 +17,11 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import CodeType, ModuleType, UnionType
 from typing import Any, get_origin, is_typeddict
@@ -187,7 +190,10 @@ def test_top_level_await_runs_in_one_loop() -> None:
     )
 
 
-def test_the_manual_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of the built manual."""
+    tmp_path = tmp_path_factory.mktemp("manual")
     shutil.copytree(ROOT / "docs", tmp_path / "docs")
     config = (ROOT / "mkdocs.yml").read_text("utf-8").replace("site_dir: target/site", "site_dir: site")
     (tmp_path / "mkdocs.yml").write_text(config, "utf-8")
@@ -200,13 +206,42 @@ def test_the_manual_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> N
         check=False,
     )
     assert done.returncode == 0 and "No issues found" in done.stdout, done.stdout
-    pages = list((tmp_path / "site").rglob("*.html"))
+    return tmp_path / "site"
+
+
+def test_the_manual_builds_and_loads_nothing_from_elsewhere(site: Path) -> None:
+    pages = list(site.rglob("*.html"))
     assert len(pages) > len(list((ROOT / "docs").rglob("*.md")))
     for page in pages:
         loaded = re.findall(
             r"<(?:script|img|link)\b[^>]*(?:src|href)=[\"']?(https?:[^\"'> ]+)", page.read_text("utf-8")
         )
         assert not loaded, f"{page.name} loads {loaded}"
-    api = (tmp_path / "site/reference/api/core/index.html").read_text("utf-8")
+    api = (site / "reference/api/core/index.html").read_text("utf-8")
     assert "publish_many" in api
-    assert "run_control_loop" in (tmp_path / "site/search.json").read_text("utf-8")
+    assert "run_control_loop" in (site / "search.json").read_text("utf-8")
+
+
+@pytest.mark.slow
+async def test_search_leads_to_the_page_in_a_browser(site: Path) -> None:
+    from screenshots import CHROMIUM, WAIT_MS, chromium
+
+    if CHROMIUM is None and not os.environ.get("CI"):
+        pytest.skip("needs Chromium")
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            async with chromium() as browser, await browser.new_page() as page:
+                page.set_default_timeout(WAIT_MS)
+                await page.goto(f"http://127.0.0.1:{server.server_port}/")
+                await page.get_by_role("combobox").wait_for(state="attached")
+                await page.locator(".md-search__button").click()
+                await page.get_by_role("combobox").fill("window_by_time")
+                await page.locator("a[href*=manyfold]:has(mark)").first.wait_for()
+                await page.screenshot(path="/tmp/con/s/search.png")
+                await page.locator("a[href*=manyfold]:has(mark)").first.click()
+                await page.get_by_role("heading", name="Coming from manyfold", level=1).wait_for()
+                await page.evaluate("scrollTo(0,0)")
+                await page.screenshot(path="/tmp/con/s/side.png")
+        finally:
+            server.shutdown()

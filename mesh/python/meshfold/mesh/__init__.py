@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshfold.core.errors import ConfigError, MeshError, TooLarge, TransportClosed, TransportTimeout
+    from meshfold.mesh.apps.runner import run_app
     from meshfold.mesh.bridge import Bridge
     from meshfold.mesh.context import Context
     from meshfold.mesh.local import LocalMesh
@@ -51,6 +52,7 @@ __all__ = (
     "Work",
     "WorkQueue",
     "WriteAnswer",
+    "run_app",
 )
 
 _HOMES = {
@@ -72,6 +74,7 @@ _HOMES = {
     "Work": "meshfold.mesh.work.work",
     "WorkQueue": "meshfold.mesh.queues.work_queue",
     "WriteAnswer": "meshfold.mesh.node",
+    "run_app": "meshfold.mesh.apps.runner",
 }
 
 

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import importlib
 import inspect
+import os
 import signal
+import sys
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
@@ -15,7 +17,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.apps.host_sampler import Sampler, routes_of
 from meshfold.mesh.node import Node
 
-__all__ = ("App", "load_app", "run_node")
+__all__ = ("App", "load_app", "run_app", "run_node")
 
 READY_S: Final = 20.0
 CATALOG_S: Final = 1.0
@@ -71,7 +73,7 @@ async def _idle(node: Node, stop: asyncio.Event) -> None:
 
 
 def load_app(name: str | None, read: list[str]) -> App:
-    """Return an app by name: `sampler`, `reader`, or `package.module:function`.
+    """Return an app by name: `sampler`, `reader`, or `package.module:function`, installed or in the current folder.
 
     :raises ConfigError: if there is no such app, or it is not an `async def app(node, stop)`
     """
@@ -82,6 +84,7 @@ def load_app(name: str | None, read: list[str]) -> App:
     if name == "reader":
         return reader(read)
     module, _, attribute = name.partition(":")
+    sys.path.append(os.getcwd())
     try:
         found: Any = getattr(importlib.import_module(module), attribute)
     except (ImportError, AttributeError, ValueError) as error:
@@ -93,8 +96,24 @@ def load_app(name: str | None, read: list[str]) -> App:
     return found  # type: ignore[no-any-return]
 
 
+def run_app(node: Node, app: App) -> None:
+    """Connect a node and call `await app(node, stop)`, as `meshfold node run --app` does. Call it in the main thread.
+
+    SIGTERM, SIGHUP and Ctrl-C set the event `stop`. When it is set and the app has returned, the node sends what is queued, tells the
+    mesh that it leaves, and this returns.
+
+    :param node: a node that is not connected yet, such as `Node.open("sensor")`
+    :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has left
+    """
+    asyncio.run(run_node(node, app))
+
+
 async def run_node(
-    node: Node, app: App, *, on_ready: Callable[[Node], Awaitable[None]], stop: asyncio.Event | None = None
+    node: Node,
+    app: App,
+    *,
+    on_ready: Callable[[Node], Awaitable[None]] | None = None,
+    stop: asyncio.Event | None = None,
 ) -> None:
     """Run a node and its app until SIGTERM, SIGINT or SIGHUP. Then flush the bridges and stop.
 
@@ -116,7 +135,8 @@ async def run_node(
     try:
         async with node:
             starting = None
-            await on_ready(node)
+            if on_ready is not None:
+                await on_ready(node)
             await _run_app(app(node, stop), stop)
     except asyncio.CancelledError:
         if starting is None or not stop.is_set():

@@ -15,11 +15,13 @@ from urllib.parse import urlsplit
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.broker import find_server, server_version
 from meshfold.mesh.cli.mesh_checks import (
+    backlog_check,
     check,
     clock_check,
     fence_check,
     inspect_mesh,
     issuer_check,
+    load_check,
     login_check,
     member_checks,
     plaintext_check,
@@ -72,6 +74,7 @@ def run_checks(call: Call, monitor: str | None = None) -> list[dict[str, Any]]:
     checks += [*member_checks(found), voters_check(found)]
     checks += [server_check(found), store_check(found), fence_check(found), login_check(found)]
     checks += [clock_check(found), plaintext_check(found)]
+    checks += [backlog_check(found.flows), load_check(found.answers["answers"])]
     issuer = issuer_check(found.authority_dir, time.time_ns() // 1_000_000)
     if issuer is not None:
         checks.append(issuer)

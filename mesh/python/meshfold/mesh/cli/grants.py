@@ -50,13 +50,17 @@ def ls(call: Call) -> None:
         for grant in found["grants"]:
             caps = grant["capabilities"]
             more = f" and {len(caps) - 1} more" if len(caps) > 1 else ""
-            state = " REVOKED" if grant["revoked"] else ""
+            state = " REVOKED" if grant["revoked"] else f", {_until(grant['not_after_ms'])}"
             out.append(
                 f"{grant['id'][:16]} {grant['subject']:<12} {caps[0]['actions']} on {caps[0]['pattern']}{more}{state}"
             )
         return out
 
     call.emit(call.run(lambda node: ask_voters(node, "grants")), lines)
+
+
+def _until(end_ms: int) -> str:
+    return time.strftime("until %Y-%m-%d %H:%M UTC", time.gmtime(end_ms // 1000))
 
 
 def _action(names: list[str]) -> Action:
@@ -155,7 +159,7 @@ def issue(
             depth_left=delegate,
         )
         before = node.session.runtime.policy.record.epochs.timeline(path_of(text))[-1][1]
-        return await change_policy(
+        issued = await change_policy(
             node,
             "grant_issue",
             {"grant": grant.raw.hex(), "fresh": fresh},
@@ -164,12 +168,14 @@ def issue(
                 and (not fresh or policy.epochs.timeline(path_of(text))[-1][1] > before)
             ),
         )
+        return issued | {"not_after_ms": grant.not_after_ms}
 
     def lines(found: dict[str, Any]) -> list[str]:
         newest = "" if fresh else ", and the newest value of every key"
         return [
             f"grant {found['id']}",
             *(f"it opens {one['pattern']} {since(one['since_ms'])}{newest}" for one in found["opens"]),
+            f"it is valid {_until(found['not_after_ms'])}, and is not renewed (--for sets the time)",
         ]
 
     call.emit(call.run(work), lines)

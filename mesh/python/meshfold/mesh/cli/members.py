@@ -123,7 +123,9 @@ def init(
         as_json=as_json,
         lines=lambda found: [
             f"mesh {mesh} in {folder}; authority {found['fingerprint'][:16]}",
-            f"start a server:  nats-server -c {found['server_config']}",
+            f"start a server:  nats-server -c {found['server_config']}"
+            if "," not in (nats or "")
+            else f"configure the servers: meshfold service nats-config --dir {folder} --out nats.conf",
             f"start the voter: meshfold node run --dir {folder}",
             *(
                 f"move {path} to the machine of that voter, and start it there: meshfold node run --dir FOLDER"

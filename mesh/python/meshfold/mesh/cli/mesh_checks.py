@@ -19,11 +19,13 @@ from meshfold.security import CLOCK_MS_MAX
 
 __all__ = (
     "MeshState",
+    "backlog_check",
     "check",
     "clock_check",
     "fence_check",
     "inspect_mesh",
     "issuer_check",
+    "load_check",
     "login_check",
     "member_checks",
     "plaintext_check",
@@ -34,6 +36,11 @@ __all__ = (
 
 #: Messages may have half a MiB, and the login of a node with many grants is long.
 PAYLOAD_BYTES_MIN: Final = 1_048_576
+#: A reader is behind if its waiting events would take longer than this at its rate.
+BACKLOG_S_MAX: Final = 10
+#: An event loop that is later than this endangers leases.
+DELAY_MS_MAX: Final = 500
+LISTED_MAX: Final = 5
 
 
 def check(name: str, ok: bool, detail: str, fix: str = "", *, warn: bool = False) -> dict[str, Any]:
@@ -68,6 +75,8 @@ class MeshState:
     clock_offsets: Mapping[str, int] = field(default_factory=dict[str, int])
     #: see `inspect_store`
     store: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    #: answers to `flow` by node
+    flows: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
 
 async def inspect_mesh(node: Any) -> MeshState:
@@ -85,6 +94,7 @@ async def inspect_mesh(node: Any) -> MeshState:
         fenced=await _fenced(session),
         answers=answers,
         store=await inspect_store(node),
+        flows=(await node.query("flow"))["answers"],
         asked_ms=(begun_ms, ended_ms),
         clock_offsets=dict(session.clock_check.offsets),
         routes=tuple(rows[address] for address in sorted(rows)),
@@ -210,6 +220,33 @@ def voters_check(found: MeshState) -> dict[str, Any]:
     )
 
 
+def backlog_check(flows: Mapping[str, Any]) -> dict[str, Any]:
+    """Warn of routes whose events wait, and move slowly or not at all."""
+    behind = [
+        f"{row['pending']} events of {row['route']} wait for {name}, which gets {row['rate_hz']:.1f}/s"
+        for name, answer in flows.items()
+        for row in answer["routes"]
+        if not row["ended"] and row["pending"] > BACKLOG_S_MAX * max(1, row["rate_hz"])
+    ]
+    fix = "`meshfold top --sort lag` shows all. With credit 0 a reader is too slow; otherwise look at the producer"
+    return check(
+        "backlog", True, "; ".join(behind[:LISTED_MAX]) or "no reader reports one", fix, warn=bool(behind)
+    )
+
+
+def load_check(statuses: Mapping[str, Any]) -> dict[str, Any]:
+    """Warn of nodes whose event loop was late recently."""
+    late = [
+        f"the event loop of {name} was {status['delay_ms']} ms late"
+        for name, status in statuses.items()
+        if status.get("delay_ms", 0) > DELAY_MS_MAX
+    ]
+    fix = "move calls that block to a thread, run apps outside the voters, or relieve the machine"
+    return check(
+        "load", True, "; ".join(late[:LISTED_MAX]) or "no node reports a delay", fix, warn=bool(late)
+    )
+
+
 def member_checks(found: MeshState) -> list[dict[str, Any]]:
     """Check that all nodes answer and report no problems."""
     answers = found.answers
@@ -219,7 +256,7 @@ def member_checks(found: MeshState) -> list[dict[str, Any]]:
             "mesh",
             not answers["silent"] and bool(answers["answers"]),
             "; ".join((f"{len(answers['answers'])} nodes answer", *unanswered(answers["silent"]))),
-            "try again; if it stays so, look at the logs of the voters",
+            "check the process, the network and the log of each node that does not answer",
         ),
         check("members", not problems, "; ".join(problems) or "all alive"),
     ]

@@ -13,6 +13,7 @@ from meshfold.core import Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
+from meshfold.mesh.flow_totals import totals_of
 
 __all__ = ("app", "find_route")
 
@@ -74,6 +75,29 @@ async def _describe(node: Any, text: str) -> dict[str, Any]:
     }
 
 
+async def _with_readers(node: Any, text: str) -> dict[str, Any]:
+    found = await _describe(node, text)
+    everyone = await ask_everyone(node, "flow", only=found["route"])
+    readers = {
+        name: totals_of(rows)
+        for name, answer in everyone.answers.items()
+        if (rows := [row for row in answer["routes"] if row["route"] == found["route"]])
+    }
+    return found | {"readers": readers, "silent": list(everyone.silent)}
+
+
+def _route_lines(found: dict[str, Any]) -> list[str]:
+    readers = [
+        f"reader {name}: {one['rate_hz']:.1f}/s, {one['pending']} waiting, {one['lost']} lost"
+        for name, one in found["readers"].items()
+    ]
+    return [
+        *(f"{key}: {json.dumps(value)}" for key, value in found.items() if key not in ("readers", "silent")),
+        *(readers or ["no reader reports events"]),
+        *unanswered(found["silent"]),
+    ]
+
+
 async def find_route(node: Any, text: str) -> Route[Any]:
     """Return a route with the schema that its owner names."""
     row = await _find(node, text)
@@ -101,15 +125,12 @@ def ls(call: Call) -> None:
 @app.command()
 @on_mesh
 def show(call: Call, route: RouteText) -> None:
-    """Show a route's address, schema and owner; of a durable route also its retention and what is stored.
+    """Show a route's address, schema, owner and readers; of a durable route also its retention and what is stored.
 
     Example: meshfold route show edge/host/cpu
     """
     Address.parse(route)
-    call.emit(
-        call.run(lambda node: _describe(node, route)),
-        lambda found: [f"{key}: {json.dumps(value)}" for key, value in found.items()],
-    )
+    call.emit(call.run(lambda node: _with_readers(node, route)), _route_lines)
 
 
 @app.command()

@@ -17,10 +17,10 @@ from meshfold.core import Address, Event, event_document
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.flow_totals import totals_of
 from meshfold.mesh.lineage import DEPTH_MAX, LineageWalk, filter_causes
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
-from meshfold.mesh.node.flow_totals import totals_of
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.producers import Producers
@@ -129,6 +129,7 @@ class NodeHandlers:
             "site": runtime.subjects.site,
             "disk": self._disk(),
             "now_ms": runtime.clock.now_ms(),
+            "delay_ms": max(runtime.problems.delays_ms),
             "members": members,
             "groups": await control.groups() if control is not None else [],
             "problems": self._problems(),

@@ -74,7 +74,9 @@ class Heartbeats:
             if self._runtime.transport.connected:
                 self._bridges.heartbeat_sent()
                 self._try_beat()
+            due = self._runtime.loop.time() + HEARTBEAT_S
             await asyncio.sleep(HEARTBEAT_S)
+            self._runtime.problems.delays_ms.append(int(1000 * (self._runtime.loop.time() - due)))
 
     def _try_beat(self) -> None:
         self._soon = None

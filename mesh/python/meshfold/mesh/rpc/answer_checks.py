@@ -47,6 +47,7 @@ class _Machine(TypedDict, total=False):
     host: str
     site: str
     disk: _Disk | None
+    delay_ms: int
     work: list[_Task]
 
 

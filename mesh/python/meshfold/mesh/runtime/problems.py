@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import Final
 
 __all__ = ("Problems",)
 
 PROBLEMS_MAX: Final = 64
+DELAYS_MAX: Final = 30
 
 
 class Problems:
@@ -16,6 +17,8 @@ class Problems:
     def __init__(self, node: str) -> None:
         self._node = node
         self._texts: OrderedDict[str, str] = OrderedDict()
+        #: how many ms late the event loop was at the last heartbeats
+        self.delays_ms: deque[int] = deque([0], DELAYS_MAX)
 
     def report(self, subject: str, text: str) -> None:
         """Set the problem of a subject. Beyond `PROBLEMS_MAX` subjects the oldest report is dropped."""

@@ -19,8 +19,8 @@ from meshfold.mesh.cli.console.schedule import PERIODS_S, STEP_S, Part, Schedule
 from meshfold.mesh.cli.console.sites import site_of, site_problems
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.flow_totals import totals_of
 from meshfold.mesh.node import Node
-from meshfold.mesh.node.flow_totals import totals_of
 from meshfold.mesh.runtime.authorization import administers
 from meshfold.security import Identity
 

@@ -20,6 +20,7 @@ const NODES = [
   ["Machine", ({ status }) => status?.host ?? "–"],
   ["Disk", ({ status }) => (status?.disk ? disk(status.disk) : "–")],
   ["Clock", ({ status }) => (status ? offset(status.ahead_ms) : "–")],
+  ["Event loop late by", ({ status }) => (status?.delay_ms === undefined ? "–" : duration(status.delay_ms)), "number"],
   ["Rejected frames", ({ status }) => (status ? reasons(status.rejected) : "–"), "number"],
 ];
 const SITES = [

@@ -1,0 +1,33 @@
+"""The commands name a route that does not move, and an event loop that is late."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+from lying import command
+from meshfold.core import Schema, route
+from meshfold.mesh.cli.mesh_checks import backlog_check, load_check
+from meshfold.mesh.local import LocalMesh
+from waiting import WAIT_S, until
+
+
+@pytest.mark.parametrize(("rate_hz", "warns"), [(0.0, True), (200.0, True), (50_000.0, False)])
+def test_doctor_warns_of_events_that_wait_too_long(rate_hz: float, warns: bool) -> None:
+    row = {"route": "a/press/load", "ended": False, "pending": 35_319, "rate_hz": rate_hz}
+    found = backlog_check({"panel": {"routes": [row]}})
+    assert found["warn"] == ("a/press/load wait for panel" in found["detail"]) == warns
+
+
+@pytest.mark.slow
+async def test_a_route_shows_its_readers_and_a_blocked_loop_is_named(mesh: LocalMesh) -> None:
+    load = route("hub", "press", "load", schema=Schema.float())
+    async with mesh.node("hub") as hub, mesh.node("panel") as panel:
+        await hub.share(load).ready(WAIT_S)
+        await panel.read(load).ready(WAIT_S)
+        hub.graph.publish(load, 80.0)
+        await until(lambda: panel.graph.latest(load) is not None)
+        assert "reader panel: " in str(await command(mesh, "route", "show", load.text))
+        threading.Event().wait(2.0)  # the fault: an app blocks the loop
+        status = await hub.query("status", node="panel", timeout=WAIT_S)
+        assert "the event loop of panel" in load_check({"panel": status})["detail"]
