@@ -171,6 +171,12 @@ def test_links_lead_to_files(path: Path) -> None:
         assert (path.parent / target).exists(), f"{identify(path)}: no {target}"
 
 
+def test_every_page_is_in_the_menu() -> None:
+    menu = (ROOT / "mkdocs.yml").read_text("utf-8").split()
+    pages = (path.relative_to(ROOT / "docs").as_posix() for path in ROOT.glob("docs/**/*.md"))
+    assert [page for page in pages if page not in menu and not page.startswith("decisions/")] == []
+
+
 def test_promised_value_is_compared() -> None:
     run("```python\nx = 1\n```\n```python\nx + 1  # -> 2\n```\n", "good.md")
     with pytest.raises(AssertionError, match="bad.md:2: 1, not 2"):
@@ -234,14 +240,11 @@ async def test_search_leads_to_the_page_in_a_browser(site: Path) -> None:
             async with chromium() as browser, await browser.new_page() as page:
                 page.set_default_timeout(WAIT_MS)
                 await page.goto(f"http://127.0.0.1:{server.server_port}/")
-                await page.get_by_role("combobox").wait_for(state="attached")
+                await page.locator("input[role=combobox]").wait_for(state="attached")
                 await page.locator(".md-search__button").click()
                 await page.get_by_role("combobox").fill("window_by_time")
-                await page.locator("a[href*=manyfold]:has(mark)").first.wait_for()
-                await page.screenshot(path="/tmp/con/s/search.png")
                 await page.locator("a[href*=manyfold]:has(mark)").first.click()
                 await page.get_by_role("heading", name="Coming from manyfold", level=1).wait_for()
                 await page.evaluate("scrollTo(0,0)")
-                await page.screenshot(path="/tmp/con/s/side.png")
         finally:
             server.shutdown()
