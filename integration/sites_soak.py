@@ -117,6 +117,7 @@ async def run_site(args: argparse.Namespace) -> None:
         "frame_bytes": frames,
         "ratio": round((sent - repairs) / frames, 3),
         "repair_bytes": repairs,
+        "refills": sum(one["refills"] for one in links),
         "refused_messages": sum(sum(one["rejected"].values()) for one in links),
     }
     sys.stdout.write(json.dumps(result) + "\n")

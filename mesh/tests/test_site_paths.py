@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import random
+import shutil
 import socket
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from linking import (
     arrivals,
     broker_client,
     command,
+    connect,
     document,
     end,
     folder_of,
@@ -29,12 +31,13 @@ from meshfold.core.ports import Message
 from meshfold.mesh import sites
 from meshfold.mesh.enrolment.link_grants import carries, is_link_grant
 from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
+from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.transport import NatsTransport
 from separate_folders import founded
-from storing import BLOBS, COUNTS, collect, eventually, store, values
+from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
 from waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -168,6 +171,27 @@ async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
             assert not carries(link.session.runtime.book.grants_of(tag), COUNTS.address)
 
 
+async def damage(broker: NatsTransport, how: str) -> None:
+    """Have the stream `deleted`, `recreated`, or `rolled back` by one entry."""
+
+    async def call(what: str, **body: Any) -> Any:
+        answer = json.loads(
+            (await broker.request(f"$JS.API.STREAM.{what}", json.dumps(body).encode(), timeout_s=WAIT_S)).data
+        )
+        assert "error" not in answer or what.startswith("CREATE"), "the voters may create one first"
+        return answer
+
+    (name,) = (await call("NAMES"))["streams"]
+    config = (await call(f"INFO.{name}"))["config"]
+    if how == "rolled back":
+        last = await call(f"MSG.GET.{name}", last_by_subj=config["subjects"][0])
+        await call(f"MSG.DELETE.{name}", seq=last["message"]["seq"])
+    else:
+        await call(f"DELETE.{name}")
+    if how == "recreated":
+        await call(f"CREATE.{name}", **config)
+
+
 async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_intervals(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,23 +201,9 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
         generations.append(generation)
         check(importer, generation)
 
-    async def call(what: str, **body: Any) -> Any:
-        answer = json.loads(
-            (await broker.request(f"$JS.API.STREAM.{what}", json.dumps(body).encode(), timeout_s=WAIT_S)).data
-        )
-        assert "error" not in answer or what.startswith("CREATE"), "the voters may create one first"
-        return answer
-
     async def lose(how: str) -> None:
-        (name,) = (await call("NAMES"))["streams"]
-        config, before = (await call(f"INFO.{name}"))["config"], generations[-1]
-        if how == "rolled back":
-            last = await call(f"MSG.GET.{name}", last_by_subj=config["subjects"][0])
-            await call(f"MSG.DELETE.{name}", seq=last["message"]["seq"])
-        else:
-            await call(f"DELETE.{name}")
-        if how == "recreated":
-            await call(f"CREATE.{name}", **config)
+        before = generations[-1]
+        await damage(broker, how)
         generations.clear()
         await eventually(lambda: len(generations) >= 2)
         assert generations[1] != before
@@ -215,6 +225,41 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
                 assert values(await arrivals(bergen, 1)) == [1]
         finally:
             await broker.close()
+
+
+async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_again(
+    tmp_path: Path, relay: str
+) -> None:
+    """As after a power failure: the journal is on the disk, and the broker's last writes are not."""
+    async with (
+        site(tmp_path, "oslo") as oslo,
+        oslo.node("edge") as edge,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        bergen = stack.enter_context(LocalMesh(tmp_path / "bergen", name="bergen"))
+        connect(oslo, bergen, relay)
+        shared, backup = edge.share(COUNTS, contract="at_least_once"), tmp_path / "backup"
+
+        def restore(folder: Path) -> None:
+            shutil.rmtree(folder)
+            backup.rename(folder)
+
+        def stored() -> int:
+            with open_journal(folder_of(bergen, oslo).journal) as journal:
+                return journal.incoming[COUNTS.address].done
+
+        voter = await stack.enter_async_context(contextlib.AsyncExitStack())
+        await voter.enter_async_context(bergen.node("hub"))
+        async with end(oslo, bergen), end(bergen, oslo):
+            await store(edge, shared, [1])
+            await arrivals(bergen, 1)
+            await voter.aclose()
+            restart_server(bergen, lambda folder: shutil.copytree(folder, backup))
+            await store(edge, shared, [2])
+            await eventually(lambda: stored() == 2)
+        restart_server(bergen, restore)
+        async with bergen.node("hub"), end(bergen, oslo):
+            assert values(await arrivals(bergen, 2)) == [1, 2]
 
 
 async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attempts(
@@ -253,8 +298,8 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
                 for some in seen
             ]
             for number in range(2000 * attack):
-                target, other = rng.choice(real[number % 3]), rng.choice(rng.choice(real))
-                forged.add(data := forge(rng, target.data, other.data))
+                target, second = rng.choice(real[number % 3]), rng.choice(rng.choice(real))
+                forged.add(data := forge(rng, target.data, second.data))
                 await clients[number % 3].publish(target.subject, data, headers=target.headers)
                 await asyncio.sleep(0)
         for published, arrived in zip(sent, got, strict=True):

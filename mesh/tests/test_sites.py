@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import math
 import os
 import sqlite3
 from pathlib import Path
@@ -22,12 +24,13 @@ from linking import (
     pair,
     site,
 )
-from meshfold.core import Address, Schema, route
+from meshfold.core import Address, Graph, Schema, route
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
     GrantDenied,
     KeyMissing,
+    SchemaMismatch,
     TransportTimeout,
     WiringError,
 )
@@ -40,6 +43,7 @@ from meshfold.mesh.enrolment.link_grants import carries
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.journal import open_journal
+from meshfold.mesh.sites.merge_rules import Written, merge
 from meshfold.mesh.sites.messages import Parcel, encode
 from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.names import mirror_of
@@ -489,3 +493,20 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                 first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])
                 await eventually(lambda: got[first, "last"][-1].value == got[second, "last"][-1].value == 5)
                 assert Taint.TRUST_UNVERIFIED in got[second, "last"][-1].taints
+
+
+@pytest.mark.parametrize("rule", ["last_writer", "max", "counter"])
+def test_a_merge_does_not_depend_on_the_order_of_the_sites(rule: Any) -> None:
+    r = route("edge", "line", "level", schema=Schema.float().merged(rule))
+    for numbers in ((1e16, 1.0, -1e16), (math.nan, 2.0, 2.0), (0.0, -0.0, math.nan)):
+        written = [Written(Graph().publish(r, number), 7) for number in numbers]
+        results = (merge(rule, order) for order in itertools.permutations(written))
+        assert len({(repr(one.value), one.parents[0].id) for one in results}) == 1
+
+
+def test_a_merge_rule_is_part_of_the_schema_and_must_fit_its_type() -> None:
+    schema = Schema.of(list[int]).merged("union")
+    assert Schema.from_descriptor(schema.descriptor()).id == schema.id != Schema.of(list[int]).id
+    for rule in ("max", "counter", "newest", ["union"]):
+        with pytest.raises(SchemaMismatch, match="merge rule"):
+            Schema.from_descriptor(schema.descriptor() | {"merge": rule})

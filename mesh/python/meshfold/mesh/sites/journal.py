@@ -70,6 +70,8 @@ class Lane(msgspec.Struct):
     done: int = 0
     #: the generation of that store (incoming), or the position in it (outgoing)
     place: bytes = b""
+    #: number and digest of the mirror's entries that no voter's checkpoint has named yet, and of its last one
+    entries: list[tuple[int, bytes]] = []
     #: events that the sender's store had lost, or that could not be verified, before they came into the lane
     skipped: int = 0
     #: why the receiver takes nothing
@@ -205,7 +207,7 @@ class Journal:
     def store_again(self, lane: Lane) -> None:
         """Note that the mesh's store has none of the parcels."""
         self._db.execute("DELETE FROM overtaking WHERE lane = ?", (lane.key,))
-        lane.done = lane.floor.parcels
+        lane.done, lane.entries = lane.floor.parcels, []
 
     def restart(self, lane: Lane, lane_id: bytes, floor: Mark) -> int:
         """Go on from a mark. Only early parcels behind it stay, if the chain is the same. Return the events that overtook before it."""

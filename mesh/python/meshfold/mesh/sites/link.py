@@ -219,6 +219,7 @@ class _Link:
             )
         self._keep("relay", partial(self._connect, url, login))
         self._keep("store", self._check_store)
+        self._keep("stored entries", self._confirm)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
         while True:
@@ -347,3 +348,9 @@ class _Link:
                 for importer in self._importers.values():
                     importer.check(str(answer["generation"]))
             working()
+
+    async def _confirm(self, working: Callable[[], None]) -> None:
+        for name, importer in list(self._importers.items()):
+            if not self._refusal(name):
+                await importer.confirm(self._runtime.identity.tag)
+        working()

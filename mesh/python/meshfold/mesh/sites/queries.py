@@ -78,7 +78,7 @@ class SiteQueries:
         ask = from_document([Ask.__struct_config__.tag, os.urandom(8), command, subject, depth], Ask)
         if self._admits(ask) and self._post(ask):
             with self._working_on(ask):
-                answer = self._answers[ask.id] = self._runtime.loop.create_future()
+                answer = self._answers[ask.id] = asyncio.Future[bytes]()
                 return await asyncio.wait_for(answer, SITE_S if command == "why" else SPANS_S)
         return b""
 
