@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from typing import Any, Generic, Literal, TypeVar, get_args
 
 from meshfold._native import RouteBase
@@ -38,7 +39,7 @@ class Route(RouteBase, Generic[T]):
         self.shreddable = shreddable
         return self
 
-    @property
+    @cached_property
     def address(self) -> str:
         """The full address, such as `read.logical.kiln-7.thermal.temperature.meta`."""
         return self.addr.text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import cached_property
 from typing import Protocol
 
 from meshfold.core.model.address import Address
@@ -24,7 +25,7 @@ class Reason(IntEnum):
     ALLOWED = 3
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Decision:
     """The answer to a request for access, with its reason. `because` is text for people; programs use `reason` and `allowed`."""
 
@@ -36,7 +37,7 @@ class Decision:
     #: limits as (kind of caveat, limit); the code that performs the action must enforce them
     limits: tuple[tuple[int, int], ...] = ()
 
-    @property
+    @cached_property
     def allowed(self) -> bool:
         """Whether the action is allowed."""
         return self.reason is Reason.ALLOWED

@@ -12,6 +12,7 @@ import json
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypeVar, cast, get_args
 
+from meshfold._native import decode_scalar, encode_scalar
 from meshfold.core.errors import DecodeError, EncodeError, MeshfoldError, SchemaMismatch
 from meshfold.core.schema.codec import SCALARS, UNFIT, VALUE_BYTES_MAX, Codec, Rows, finite, said
 
@@ -336,8 +337,6 @@ class Schema(Generic[T]):
         :raises EncodeError: if the value does not fit the schema, or has more than 64 MiB
         """
         if self.codec is None:
-            from meshfold._native import encode_scalar
-
             return encode_scalar(self.kind, where or self.name, value)
         data: Bytes = self._guard(self.codec.encode, value, where)
         if len(data) > VALUE_BYTES_MAX:
@@ -390,8 +389,6 @@ class Schema(Generic[T]):
         :raises DecodeError: if the bytes are not a valid value of this schema
         """
         if self.codec is None:
-            from meshfold._native import decode_scalar
-
             return cast("T", decode_scalar(self.kind, self.name, data))
         if len(data) > VALUE_BYTES_MAX:
             raise DecodeError(

@@ -90,7 +90,7 @@ class Requester:
             channel.incarnation,
             None,
         ):
-            answer = await self._on_channel(channel, recipient, record, subject, timeout_s)
+            answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
         if answer is None:
             end = runtime.loop.time() + timeout_s - (runtime.clock.mono_ms() - now_ms) / 1000
             answer = await self._offering(recipient, record, subject, end)
@@ -101,10 +101,16 @@ class Requester:
         return answer.document
 
     async def _on_channel(
-        self, channel: Channel, recipient: Identity, record: Query | Write, subject: str, timeout_s: float
+        self,
+        channel: Channel,
+        recipient: Identity,
+        record: Query | Write,
+        subject: str,
+        timeout_s: float,
+        sent_ms: int,
     ) -> Answer | None:
         """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
-        runtime, grants, sent_ms = self._runtime, record.grants, self._runtime.clock.mono_ms()
+        runtime, grants = self._runtime, record.grants
         shown = isinstance(record, Write) and self._shown.get(channel) == grants
         body = encode(structs.replace(record, grants=[] if shown else grants, wrap=runtime.wrap_record))
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from base64 import b64decode
+from binascii import a2b_base64
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeVar
@@ -117,7 +117,9 @@ class WriteClient:
             key=key,
             time=time,
             correlation=correlation,
-            parents=[parent if isinstance(parent, str) else parent.id for parent in parents],
+            parents=[parent if isinstance(parent, str) else parent.id for parent in parents]
+            if parents
+            else [],
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
         )
@@ -196,7 +198,7 @@ def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
 def _read(r: Route[T], document: dict[str, Any], owner: Identity) -> WriteAnswer[T]:
     try:
         state, write = document["state"], str(document["write"])
-        raw = b64decode(document["value"]) if "value" in document else None
+        raw = a2b_base64(document["value"]) if "value" in document else None
     except (KeyError, TypeError, ValueError):
         raise FrameRejected("format", f"{owner.name} answers a request with what is none") from None
     return WriteAnswer(write, owner.name, state, None if raw is None else r.schema.decode(raw))

@@ -152,8 +152,9 @@ class WriteServer:
         runtime = self._runtime
         if not runtime.is_ours(writer):
             decision = runtime.book.require(writer.tag, Action.WRITE_REQUEST, self._route.addr)
-            size_bytes, now_ns = len(write.value), runtime.clock.mono_ns()
-            runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+            if decision.limits:
+                size_bytes, now_ns = len(write.value), runtime.clock.mono_ns()
+                runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         if write.schema != self._route.schema.id:
             raise SchemaMismatch(
                 f"{self._route.text} takes {self._route.schema.name} {self._route.schema.id.hex()}",

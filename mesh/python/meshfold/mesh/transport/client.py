@@ -85,6 +85,8 @@ class HardenedClient(Client):
         self._wire: asyncio.Transport | None = None
         #: whether something was written in this step of the event loop, so that further commands are collected
         self._collecting = False
+        #: whether the socket did not accept all of the last write
+        self._behind = False
 
     async def _process_connect_init(self) -> None:
         await super()._process_connect_init()
@@ -158,10 +160,11 @@ class HardenedClient(Client):
             pending, self._pending, self._pending_data_size = self._pending, [], 0
             if not self._wire.is_closing():
                 self._wire.write(b"".join(pending))
+                self._behind = self._wire.get_write_buffer_size() > 0
 
     def unsent_bytes(self) -> int:
         """Bytes that wait for the socket."""
-        wire = self._wire
+        wire = self._wire if self._behind else None
         buffered = 0 if wire is None or wire.is_closing() else wire.get_write_buffer_size()
         return self._pending_data_size + buffered
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 from meshfold.core.errors import WiringError
 
 __all__ = ("check_headers", "check_subject")
 
 SUBJECT_BYTES_MAX = 1024
+SUBJECTS_KEPT_MAX = 256
 #: The server closes the connection if a header block is larger. Ours are tiny.
 HEADERS_BYTES_MAX = 16 * 1024
 HEADER_FIXED_BYTES = len(b"NATS/1.0\r\n\r\n")
@@ -16,6 +18,7 @@ HEADER_FIXED_BYTES = len(b"NATS/1.0\r\n\r\n")
 _PLAIN = re.compile(r"[\w$-]++(?:\.[\w$-]++)*+", re.ASCII)
 
 
+@lru_cache(SUBJECTS_KEPT_MAX)
 def check_subject(subject: str, *, wildcards: bool) -> str:
     """Return the subject if it is valid.
 
