@@ -73,10 +73,10 @@ pub fn encode_meta(parts: &[impl Events]) -> Vec<u8> {
 
 /// Return the size of the payload section.
 pub fn payload_bytes(parts: &[impl Events]) -> usize {
-    let mut size = 1 + shortest(count(parts) as u64).1;
+    let mut size = 1 + width(count(parts));
     for part in parts {
         part.each(|_, value| {
-            size += value.map_or(1, |bytes| shortest(bytes.len() as u64 + 1).1 + bytes.len());
+            size += value.map_or(1, |bytes| width(bytes.len() + 1) + bytes.len());
         });
     }
     size
@@ -84,19 +84,21 @@ pub fn payload_bytes(parts: &[impl Events]) -> usize {
 
 /// Write the payload section into a buffer of `payload_bytes` bytes.
 pub fn encode_payload(parts: &[impl Events], out: &mut [u8]) {
-    let mut at = 0;
-    let mut copy = |bytes: &[u8]| {
+    out[0] = VERSION;
+    let mut at = 1;
+    let mut write = |number: usize, bytes: &[u8]| {
+        leb128(number as u64, |byte| {
+            out[at] = byte;
+            at += 1;
+        });
         out[at..at + bytes.len()].copy_from_slice(bytes);
         at += bytes.len();
     };
-    copy(&[VERSION]);
-    let (bytes, len) = shortest(count(parts) as u64);
-    copy(&bytes[..len]);
+    write(count(parts), &[]);
     for part in parts {
-        part.each(|_, value| {
-            let (bytes, len) = shortest(value.map_or(0, |value| value.len() as u64 + 1));
-            copy(&bytes[..len]);
-            copy(value.unwrap_or_default());
+        part.each(|_, value| match value {
+            Some(bytes) => write(bytes.len() + 1, bytes),
+            None => write(0, &[]),
         });
     }
 }
@@ -396,24 +398,25 @@ fn unzigzag(value: u64) -> i64 {
     (value >> 1).cast_signed() ^ -(value & 1).cast_signed()
 }
 
-/// Encode an integer. Returns a buffer and the number of bytes used.
-fn shortest(mut value: u64) -> ([u8; 10], usize) {
-    let (mut bytes, mut len) = ([0; 10], 1);
+/// Pass the bytes of an integer to `emit`.
+#[inline]
+fn leb128(mut value: u64, mut emit: impl FnMut(u8)) {
     while value >= 128 {
-        bytes[len - 1] = (value & 127) as u8 | 128;
+        emit((value & 127) as u8 | 128);
         value >>= 7;
-        len += 1;
     }
-    bytes[len - 1] = value as u8;
-    (bytes, len)
+    emit(value as u8);
 }
 
+/// Return the number of bytes of an integer.
+#[inline]
+fn width(value: usize) -> usize {
+    (value | 1).ilog2() as usize / 7 + 1
+}
+
+#[inline]
 fn put(out: &mut Vec<u8>, value: u64) {
-    if value < 128 {
-        return out.push(value as u8);
-    }
-    let (bytes, len) = shortest(value);
-    out.extend_from_slice(&bytes[..len]);
+    leb128(value, |byte| out.push(byte));
 }
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
