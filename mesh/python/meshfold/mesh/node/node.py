@@ -198,7 +198,10 @@ class Node:
         return self._session.metrics.document() if self._session is not None else None
 
     def members(self) -> list[Member]:
-        """The members whose heartbeats this node receives, by name: voters and contacts; a voter receives those of all."""
+        """The members whose heartbeats this node receives, by name: voters and contacts.
+
+        A voter receives those of all. `meshfold node ls` asks one for the whole list.
+        """
         return self._running().runtime.directory.members()
 
     def share(
