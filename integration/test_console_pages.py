@@ -119,6 +119,11 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
     await expect(page.locator("main")).to_contain_text("revoked")
 
 
+async def test_the_map_shows_a_linked_site_with_its_traffic(page: Page) -> None:
+    await expect(page.locator(".box", has_text="site · current")).to_contain_text("head-office")
+    await expect(page.get_by_label("To head-office: 1 route")).to_have_text(re.compile(r"[1-9].*/s"))
+
+
 async def test_a_leader_steps_down(page: Page, plant: Plant) -> None:
     election = plant.nodes["panel"].election("shift")
     lease = await election.campaign(lease=30.0)

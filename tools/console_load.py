@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import json
 import os
+import random
 import statistics
 import sys
 import tempfile
@@ -59,7 +60,7 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
         await asyncio.sleep(0.1)
 
     async def keep_publishing() -> None:
-        for publish in itertools.cycle(publishers):
+        for publish in itertools.cycle(random.Random(7).sample(publishers, len(publishers))):
             publish(time.monotonic())
             await asyncio.sleep(0.02)
 

@@ -8,7 +8,8 @@ import itertools
 import math
 import os
 import random
-from collections.abc import AsyncGenerator
+import subprocess
+from collections.abc import AsyncGenerator, Generator
 from dataclasses import dataclass
 from pathlib import Path
 from unittest import mock
@@ -17,7 +18,8 @@ from meshfold.core import Schema, key, mean, route, value
 from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import GrantDenied, NotLeader
-from meshfold.mesh import Node
+from meshfold.mesh import Node, sites
+from meshfold.mesh.broker import find_server
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.local import LocalMesh
@@ -36,6 +38,7 @@ HOSTS = {
 celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float("Celsius"))
 load = route("press-1", "hydraulics", "load", schema=Schema.float("kN"))
 wind = route("weather", "roof", "wind", schema=Schema.float(), secrecy="none")
+rain = route("weather", "roof", "rain", schema=Schema.float("mm"))
 means = route("monitor", "thermal", "mean", schema=Schema.float("Celsius"))
 alarm = route("panel", "thermal", "too-hot", schema=Schema.bool())
 TRACED = ("kiln-7", "monitor", "panel")
@@ -77,10 +80,40 @@ async def running_plant(folder: Path) -> AsyncGenerator[Plant]:
         pair_parts(stack.enter_context(Network(plant.nodes["archive"].graph, "quality")))
         jobs = [asyncio.create_task(work(plant.nodes)) for work in (measure, lead)]
         stack.push_async_callback(end_jobs, jobs)
+        await link_office(stack, plant.mesh, folder)
         operator = await stack.enter_async_context(Node("operator", plant.mesh.context, quiet=True))
         console = serve(operator, listen_on("127.0.0.1:0"), plant.links.append)
         plant.links.append(await stack.enter_async_context(console))
         yield plant
+
+
+async def link_office(stack: contextlib.AsyncExitStack, plant: LocalMesh, folder: Path) -> None:
+    """Run a second site, which gets the rainfall."""
+    office = stack.enter_context(LocalMesh(folder / "office", name="head-office"))
+    await stack.enter_async_context(office.node("hub"))
+    assert plant.context is not None and office.context is not None
+    relay, rules = stack.enter_context(plain_server()), sites.Rules(routes=(rain.address,), interval_s=1.0)
+    sites.join(
+        office.context, sites.invite(plant.context, office.name, relay, rules), sites.Rules(interval_s=1.0)
+    )
+    for here, there in ((plant, office), (office, plant)):
+        with mock.patch("socket.gethostname", return_value="gateway-2"):
+            end = await stack.enter_async_context(here.node(f"link-{there.name}"))
+        stack.push_async_callback(end_jobs, [asyncio.create_task(sites.run_link(end, there.name))])
+
+
+@contextlib.contextmanager
+def plain_server() -> Generator[str]:
+    """Run a NATS server without logins, and yield its URL."""
+    with subprocess.Popen(
+        (find_server(), "-a", "127.0.0.1", "-p", "-1"), stderr=subprocess.PIPE, text=True
+    ) as server:
+        try:
+            yield "nats://" + next(
+                line.split()[-1] for line in server.stderr or () if "client connections on" in line
+            )
+        finally:
+            server.kill()
 
 
 def wire(nodes: dict[str, Node]) -> None:
@@ -88,6 +121,7 @@ def wire(nodes: dict[str, Node]) -> None:
     for shared in (celsius, load, wind, means, alarm):
         nodes[shared.addr.owner].share(shared)
         nodes[shared.addr.owner].graph.flow.retain(shared, history=10_000)
+    nodes["weather"].share(rain, contract="at_least_once", keep_bytes=2**24)
     for name, routes in READS.items():
         for one in routes:
             nodes[name].read(one)
@@ -138,6 +172,7 @@ async def measure(nodes: dict[str, Node]) -> None:
         nodes["press-1"].graph.publish_many(load, [noise.gauss(80, 3) for _ in range(200)])
         if step % 10 == 0:
             nodes["weather"].graph.publish(wind, noise.uniform(2, 4))
+            nodes["weather"].graph.publish(rain, noise.uniform(0, 1))
         await asyncio.sleep(0.1)
 
 

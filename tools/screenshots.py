@@ -30,6 +30,8 @@ FLAGS = (
 WAIT_MS = 90_000
 #: Seconds in which the chart fills.
 CHART_S = 10.0
+#: Seconds in which the figures of a new view become fresh.
+SETTLE_S = 2.0
 
 
 @contextlib.asynccontextmanager
@@ -58,7 +60,7 @@ async def take(images: Path, state: Path) -> None:
         for view, url in (await plant.pages()).items():
             await page.emulate_media(color_scheme="dark" if view in ("map", "route") else "light")
             await visit(page, url)
-            await asyncio.sleep(CHART_S if view == "route" else 0)
+            await asyncio.sleep(CHART_S if view == "route" else SETTLE_S)
             await page.screenshot(path=images / f"console-{view}.png", full_page=view != "access")
         await page.close()
 

@@ -27,7 +27,6 @@ from types import CodeType, ModuleType, UnionType
 from typing import Any, get_origin, is_typeddict
 
 import pytest
-from meshfold.mesh.broker import find_server
 from meshfold.mesh.local import LocalMesh
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -124,20 +123,6 @@ def needs(path: Path) -> str:
     return " ".join(re.findall(r"^<!-- needs: (.*) -->$", path.read_text("utf-8"), re.MULTILINE))
 
 
-@contextlib.contextmanager
-def plain_server() -> Iterator[str]:
-    """Run a NATS server without logins, and yield its URL."""
-    with subprocess.Popen(
-        (find_server(), "-a", "127.0.0.1", "-p", "-1"), stderr=subprocess.PIPE, text=True
-    ) as server:
-        try:
-            yield "nats://" + next(
-                line.split()[-1] for line in server.stderr or () if "client connections on" in line
-            )
-        finally:
-            server.kill()
-
-
 @pytest.mark.parametrize(
     "path",
     [pytest.param(path, marks=pytest.mark.slow if needs(path) else ()) for path in with_blocks("python")],
@@ -151,6 +136,8 @@ def test_document_runs(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         if "meshfold up" in needs(path):
             stack.enter_context(stack.enter_context(LocalMesh(tmp_path / "mesh")).node("hub"))
         if "nats-server" in needs(path):
+            from sample_plant import plain_server
+
             monkeypatch.setenv("BROKER_URL", stack.enter_context(plain_server()))
         run(path.read_text("utf-8"), identify(path))
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from meshfold.core import Graph, event_id, parse_event_id
+from meshfold.core.errors import MeshfoldError
 
 __all__ = ("DEPTH_MAX", "EVENTS_MAX", "LineageWalk", "filter_causes", "unknown_event")
 
@@ -13,7 +14,7 @@ __all__ = ("DEPTH_MAX", "EVENTS_MAX", "LineageWalk", "filter_causes", "unknown_e
 DEPTH_MAX = 16
 EVENTS_MAX = 256
 
-#: Asks the node that made an event for its part of the tree. None if that is not available.
+#: Asks the node that made an event for its part of the tree. None if it has none. Raises a `MeshfoldError` if it does not answer.
 AskProducer = Callable[[bytes, str, int], Awaitable[dict[str, Any] | None]]
 
 
@@ -28,30 +29,38 @@ class LineageWalk:
         self._tasks = {graph.producer: graph for graph in graphs[1:]}
         self._name_of = name_of
         self._ask = ask
-        self._left = EVENTS_MAX
+        self._walked = 0
+        #: the error of each producer that did not answer. It is not asked again
+        self._silent: dict[bytes, str] = {}
 
-    async def walk(self, event: str, depth: int = DEPTH_MAX) -> dict[str, Any]:
+    async def walk(self, event: str, depth: int = DEPTH_MAX, budget: int = EVENTS_MAX) -> dict[str, Any]:
         """Return `{event, route, node, operator, taints, time, trace, causes[], known, cut}`.
 
+        A known event has the number of its `parents`. An unknown one has `silent` if its producer did not answer.
+
+        :param budget: the most events to visit. The causes of an event share it, so that one large window does not hide the others
         :raises WiringError: if `event` is not an event id
         """
         producer, _, _, _ = parse_event_id(event)
-        self._left -= 1
+        end = self._walked + budget
+        self._walked += 1
         lineage = self._tasks.get(producer, self._graph).lineage(event)
         if lineage is None:
-            remote = None
-            if producer != self._graph.producer and depth > 0:
-                remote = await self._ask(producer, event, depth - 1)
-            return remote or self._unknown(event, producer)
+            return await self._remote(event, producer, depth)
+        parents = sum(one.last - one.first + 1 for one in lineage.parents)
+        ids = (
+            event_id(one.producer, one.incarnation, one.route_tag, seq)
+            for one in lineage.parents
+            for seq in range(one.first, one.last + 1)
+        )
         causes: list[dict[str, Any]] = []
-        cut = False
-        for parent in lineage.parents:
-            for seq in range(parent.first, parent.last + 1):
-                if self._left <= 0 or depth <= 0:
-                    cut = True
-                    break
-                cause = event_id(parent.producer, parent.incarnation, parent.route_tag, seq)
-                causes.append(await self.walk(cause, depth - 1))
+        for cause in ids:
+            left = end - self._walked
+            if left <= 0 or depth <= 0:
+                break
+            # At least enough to follow one chain to its end.
+            share = max(left // (parents - len(causes)), min(left, depth))
+            causes.append(await self.walk(cause, depth - 1, share))
         return {
             "event": event,
             "route": lineage.route,
@@ -62,8 +71,20 @@ class LineageWalk:
             "trace": lineage.trace.hex(),
             "causes": causes,
             "known": True,
-            "cut": cut,
+            "parents": parents,
+            "cut": len(causes) < parents,
         }
+
+    async def _remote(self, event: str, producer: bytes, depth: int) -> dict[str, Any]:
+        unknown = self._unknown(event, producer)
+        if producer == self._graph.producer or depth <= 0:
+            return unknown
+        if producer not in self._silent:
+            try:
+                return await self._ask(producer, event, depth - 1) or unknown
+            except MeshfoldError as error:
+                self._silent[producer] = f"{unknown['node']}: {error}"
+        return unknown | {"silent": [self._silent[producer]]}
 
     def _unknown(self, event: str, producer: bytes) -> dict[str, Any]:
         _, _, tag, _ = parse_event_id(event)

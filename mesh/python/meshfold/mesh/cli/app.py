@@ -36,6 +36,7 @@ from meshfold.mesh.cli import (
 )
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.audit import log
+from meshfold.mesh.cli.causes import cause_lines, silent_in
 from meshfold.mesh.cli.completion import completion, prepare
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
@@ -183,22 +184,16 @@ def why(
         typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
     ] = None,
 ) -> None:
-    """The causes of an event, across nodes.
+    """The causes of an event, across nodes; exit code 1 if it is unknown, or a node did not answer.
 
     Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys; print(json.load(sys.stdin)['id'])")
     """
     tree = call.run(lambda node: _awaited(node.why(event)))
-
-    def lines(found: dict[str, Any], depth: int = 0) -> list[str]:
-        label = found["route"] or "an event that no node remembers"
-        own = [f"{'  ' * depth}{label} on {found['node']}  {found['event']}"]
-        causes = [line for cause in found["causes"] for line in lines(cause, depth + 1)]
-        return own + causes + unanswered(found.get("silent", ()))
-
+    silent = sorted(silent_in(tree))
     url = f"{jaeger.rstrip('/')}/trace/{tree['trace']}" if jaeger and tree.get("trace") else None
     link = [f"trace, if it was sampled: {url}"] if url else []
-    call.emit({**tree, "trace_url": url}, lambda found: lines(found) + link)
-    raise typer.Exit(0 if tree["known"] else 1)
+    call.emit({**tree, "trace_url": url}, lambda found: [*cause_lines(found), *unanswered(silent), *link])
+    raise typer.Exit(exit_code(silent, holds=tree["known"]))
 
 
 async def _awaited(reply: Any) -> Any:

@@ -21,6 +21,8 @@ __all__ = ("Producers",)
 
 #: Timeout of the query to the next node, in seconds.
 ASK_S: Final = 2.0
+#: More for each level that it may follow, so that a node waits longer than those that it waits for.
+LEVEL_S: Final = 0.2
 #: Seconds for all queries about one event to other sites.
 SITES_S: Final = 10.0
 
@@ -34,23 +36,22 @@ class Producers:
         self._runtime, self._requester, self._discovery = runtime, requester, discovery
 
     async def ask(self, producer: bytes, event: str, depth: int) -> Tree | None:
-        """Return the part of the tree that a producer of this mesh has, or None if that is not available."""
+        """Return the part of the tree that a producer of this mesh has, or None if it does not run or knows nothing.
+
+        :raises MeshfoldError: if it does not answer
+        """
         directory = self._runtime.directory
-        with contextlib.suppress(MeshfoldError):
-            identity = directory.lookup(producer)
-            if identity is None or not directory.alive(producer):
-                identity = await self._discovery.find(id=producer.hex())
-            if identity is not None:
-                return await self._ask(identity, "why", event, depth, ASK_S)
-        return None
+        identity = directory.lookup(producer)
+        if identity is None or not directory.alive(producer):
+            identity = await self._discovery.find(id=producer.hex())
+        if identity is None:
+            return None
+        return await self._ask(identity, "why", event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
 
     async def _ask(
         self, node: Identity, command: str, event: str, depth: int, timeout_s: float
     ) -> Tree | None:
-        try:
-            answer = await self._requester.ask(node, command, {"event": event, "depth": depth}, timeout_s)
-        except MeshfoldError:
-            return None
+        answer = await self._requester.ask(node, command, {"event": event, "depth": depth}, timeout_s)
         # A producer that no longer retains the event still knows its route.
         return answer if answer["known"] or answer["route"] else None
 
@@ -86,11 +87,13 @@ class Producers:
         tasks = [asyncio.create_task(self._ask(link, "site_why", event, depth, SITES_S)) for link in links]
         try:
             for answer in asyncio.as_completed(tasks):
-                if (tree := await answer) is not None:
-                    return tree
+                with contextlib.suppress(MeshfoldError):
+                    if (tree := await answer) is not None:
+                        return tree
         finally:
             for task in tasks:
                 task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
         return {}
 
 

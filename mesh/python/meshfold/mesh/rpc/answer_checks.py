@@ -128,6 +128,9 @@ class _Why(TypedDict):
     node: str
     known: bool
     trace: NotRequired[Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")] | None]
+    time: NotRequired[int | None]
+    parents: NotRequired[int]
+    silent: NotRequired[list[str]]
     causes: list[_Why]
 
 

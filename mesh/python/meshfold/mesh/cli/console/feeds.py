@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from meshfold.mesh.cli.console.route_feed import RouteFeed
-from meshfold.mesh.cli.console.schedule import STEP_S, pause_after
+from meshfold.mesh.cli.console.schedule import STEP_S, next_step, pause_after
 from meshfold.mesh.cli.console.survey import Document, Survey
 from meshfold.mesh.cli.grants import revoke_grant
 from meshfold.mesh.cli.network_watch import all_rows
@@ -49,7 +49,7 @@ async def _mesh(survey: Survey) -> AsyncGenerator[Document]:
     while True:
         survey.step()
         yield survey.parts | {"now": time.monotonic()}
-        await asyncio.sleep(STEP_S - time.monotonic() % STEP_S)
+        await next_step()
 
 
 async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from meshfold.core import Action, Event, Route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.cli.console.schedule import STEP_S
+from meshfold.mesh.cli.console.schedule import next_step
 from meshfold.mesh.cli.routes import find_route
 from meshfold.mesh.node import Node
 
@@ -57,7 +57,7 @@ class RouteFeed:
                         "points": [_point(event) for event in stream.blocking(timeout=0)][-POINTS_MAX:],
                         "skipped": sum(stream.counters.dropped.values()),
                     }
-                    await asyncio.sleep(STEP_S)
+                    await next_step()
 
     @contextlib.asynccontextmanager
     async def _reading(self, route: Route[Any]) -> AsyncGenerator[None]:

@@ -5,11 +5,13 @@ So the cost does not grow with the mesh. If more is due, all periods stretch by 
 
 from __future__ import annotations
 
+import asyncio
 import heapq
+import time
 from collections.abc import Collection, Mapping
 from typing import Final
 
-__all__ = ("PERIODS_S", "STEP_S", "Part", "Schedule", "pause_after")
+__all__ = ("PERIODS_S", "STEP_S", "Part", "Schedule", "next_step", "pause_after")
 
 #: The kind of an answer, and the node that gives it.
 Part = tuple[str, str]
@@ -20,6 +22,11 @@ WATCHED_PER_STEP: Final = 2
 PERIODS_S: Final = {"totals": 2.0, "status": 3.0, "flow": 10.0, "catalog": 10.0, "link": 2.0}
 #: Rows that one node computes for a page in a second, at most.
 ROWS_PER_S: Final = 1000
+
+
+async def next_step() -> None:
+    """Wait for the next update. All feeds wake together, so that a page is drawn once."""
+    await asyncio.sleep(STEP_S - time.monotonic() % STEP_S)
 
 
 def pause_after(rows: int) -> float:

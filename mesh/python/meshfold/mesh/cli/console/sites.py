@@ -13,14 +13,15 @@ SAMPLES_MAX: Final = 10
 
 def site_of(answer: dict[str, Any], before: dict[str, Any] | None, now: float) -> dict[str, Any]:
     """Return the answer to `link` with the `rates` of both directions, in events per second. The first answer has none."""
+    # The metadata of a route can travel ahead of it. Its events count once.
+    routes = [row for row in answer["routes"] if not row.get("metadata")]
     counts = {
-        way: sum(row["delivered"] for row in answer["routes"] if row["direction"] == way)
-        for way in ("in", "out")
+        way: sum(row["delivered"] for row in routes if row["direction"] == way) for way in ("in", "out")
     }
     samples = [*(before["samples"] if before else ()), (now, counts)][-SAMPLES_MAX:]
     begun, first = samples[0]
     rates = {way: max(0, counts[way] - first[way]) / (now - begun) for way in counts if now > begun}
-    return answer | {"samples": samples, "rates": rates}
+    return answer | {"routes": routes, "samples": samples, "rates": rates}
 
 
 def site_problems(site: dict[str, Any]) -> Iterator[str]:

@@ -5,7 +5,7 @@ const time = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 
 export const short = (number) => compact.format(number);
 export const count = (number) => whole.format(number);
-export const rate = (hz) => `${short(hz)}/s`;
+export const rate = (hz) => `${short(Number(hz.toFixed(2)))}/s`;
 export const clock = (ms) => time.format(ms);
 export const moment = (ms) => `${clock(ms)}.${String(Math.floor(ms) % 1000).padStart(3, "0")}`;
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;

@@ -1,4 +1,5 @@
 // Turns the answers of the nodes into nodes, routes, and links between nodes.
+import { useMemo } from "./vendor/preact.js";
 import { sum } from "./format.js";
 
 const digests = new WeakMap();
@@ -33,10 +34,13 @@ function digest(reader, flow) {
   return { readings, sources };
 }
 
-/** The readings of a node. Those of watched routes are newer. */
-function readingsOf({ name, readings, watched }) {
-  const fresh = new Map(entry(digests, watched, () => digest(name, watched)).readings.map((one) => [one.route, one]));
-  return readings.map((one) => (fresh.get(one.route)?.at > one.at ? fresh.get(one.route) : one));
+/** A route with the newest answer of each reader. That for the watched routes is usually newer than that for all. */
+export function freshest(mesh, route) {
+  const newer = (old) => {
+    const { name, watched } = mesh.nodes.find((node) => node.name === old.reader);
+    return entry(digests, watched, () => digest(name, watched)).readings.find((one) => one.route === old.route && one.at > old.at) ?? old;
+  };
+  return { ...route, readings: route.readings.map(newer) };
 }
 
 /** The links that end in a node. Only rows are checked against its grants, so totals without them do not count. */
@@ -65,14 +69,17 @@ export function meshOf(parts) {
   return { ...mesh, nodes, now: parts.now };
 }
 
-export function routesOf(mesh) {
+/** All routes, sorted by name. */
+export const useRoutes = (mesh) => useMemo(() => routesOf(mesh), mesh.nodes.flatMap((node) => [node.shares, node.readings]));
+
+function routesOf(mesh) {
   const routes = new Map();
   const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [] }));
   for (const node of mesh.nodes) {
     for (const { route, schema, secrecy } of node.shares) Object.assign(at(route), { schema, secrecy }).owners.push(node.name);
-    for (const reading of readingsOf(node)) at(reading.route).readings.push(reading);
+    for (const reading of node.readings) at(reading.route).readings.push(reading);
   }
-  return routes;
+  return [...routes.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
 }
 
 /** How bad a backlog is, by the seconds that it takes to deliver it. */

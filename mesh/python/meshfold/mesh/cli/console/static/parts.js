@@ -65,15 +65,15 @@ export function useFilter(view, first, label) {
   ];
 }
 
-/** Each column is [title, function of the row, class]. */
-export function Table({ columns, rows, empty, id }) {
+/** Each column is [title, function of the row, class]. `shown` completes the rows that are drawn. */
+export function Table({ columns, rows, empty, id, shown = (row) => row }) {
   const [most, setMost] = useState(PAGE_ROWS);
   if (!rows.length) return note(empty);
   const line = (row) => html`<tr key=${id?.(row)}>${columns.map(([, cell, kind]) => html`<td class=${kind}>${cell(row)}</td>`)}</tr>`;
   return html`
     <div class="scroll" tabindex="0"><table>
       <thead><tr>${columns.map(([title, , kind]) => html`<th scope="col" class=${kind}>${title}</th>`)}</tr></thead>
-      <tbody>${rows.slice(0, most).map(line)}</tbody>
+      <tbody>${rows.slice(0, most).map(shown).map(line)}</tbody>
     </table></div>
     ${rows.length > most && html`<p class="note">${most} of ${count(rows.length)} <button onClick=${() => setMost(most * 2)}>Show more</button></p>`}`;
 }

@@ -73,7 +73,7 @@ export function MapView({ mesh }) {
   ];
   return html`
     <${Head} title="Map" about="Who sends events to whom. Choose a node or a line to see its routes.">
-      ${totals.length > 0 && html`<p>Oldest figure: ${age(mesh, totals)}</p>`}
+      ${totals.length > 0 && html`<p>Age of the counters: ${age(mesh, totals)}</p>`}
     <//>
     <${Figures} items=${figures} />
     <${Card} title="Machines, nodes and sites">

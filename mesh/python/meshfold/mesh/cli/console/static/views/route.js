@@ -3,7 +3,7 @@ import { html, useRef, useState } from "../vendor/preact.js";
 import { useFeed, useWatch } from "../api.js";
 import { Chart } from "../chart.js";
 import { clock, count, duration, href, rate } from "../format.js";
-import { routesOf } from "../model.js";
+import { freshest, useRoutes } from "../model.js";
 import { Card, Head, Table, age, badge, note, reasons, secrecy, waiting } from "../parts.js";
 
 const POINTS_MAX = 4000;
@@ -57,7 +57,7 @@ export function RouteView({ mesh, subject }) {
   const feed = useFeed("route", subject, (data) => {
     points.current = [...points.current, ...data.points.filter((point) => Object.keys(point[2]).length)].slice(-POINTS_MAX);
   });
-  const route = routesOf(mesh).get(subject) ?? { owners: [], readings: [] };
+  const route = freshest(mesh, useRoutes(mesh).find(({ name }) => name === subject) ?? { owners: [], readings: [] });
   const latest = feed.data?.latest.toSorted((a, b) => (a.key < b.key ? -1 : 1));
   return html`
     <${Head} title=${subject} about=${route.owners.length > 0 && `Shared by ${route.owners.join(", ")}`}>${secrecy(route.secrecy)}<//>
@@ -66,7 +66,7 @@ export function RouteView({ mesh, subject }) {
       <${Card} title="Latest by key" aside=${latest?.length < feed.data?.keys && `the newest ${latest.length} of ${count(feed.data.keys)}`}>
         ${latest ? html`<${Table} columns=${LATEST} rows=${latest} empty="No event has arrived yet." />` : waiting(feed)}
       <//>
-      <${Card} title="Readers" aside=${route.readings.length > 0 && html`<span>Oldest figure: ${age(mesh, route.readings)}</span>`}>
+      <${Card} title="Readers" aside=${route.readings.length > 0 && html`<span>Age of the counters: ${age(mesh, route.readings)}</span>`}>
         <${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." />
       <//>
       ${route.owners.slice(0, 2).map((owner) => html`<${Credit} key=${owner} owner=${owner} route=${subject} />`)}

@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { clip, count, plural, rate, sum } from "../format.js";
-import { routesOf } from "../model.js";
+import { freshest, useRoutes } from "../model.js";
 import { Card, Head, Table, age, routeLink, secrecy, useFilter } from "../parts.js";
 
 const readers = (route) => route.readings.map((reading) => reading.reader);
@@ -25,11 +25,10 @@ export function RoutesView({ mesh, subject }) {
   useWatch(onScreen);
   const columns = [...COLUMNS, ["Age", (route) => age(mesh, route.readings), "number"]];
   const [field, fits] = useFilter("routes", subject, "Filter by route or node");
-  const rows = [...routesOf(mesh).values()].filter((route) => fits(route.name, route.owners, readers(route)));
-  rows.sort((a, b) => (a.name < b.name ? -1 : 1));
+  const rows = useRoutes(mesh).filter((route) => fits(route.name, route.owners, readers(route)));
   return html`
     <${Head} title="Routes" about="The shared routes that your grants let you see.">${field}<//>
     <${Card} title=${plural(rows.length, "route")}>
-      <${Table} columns=${columns} rows=${rows} id=${(route) => route.name} empty=${"A route appears here after `node.share(route)`."} />
+      <${Table} columns=${columns} rows=${rows} shown=${(route) => freshest(mesh, route)} id=${(route) => route.name} empty=${"A route appears here after `node.share(route)`."} />
     <//>`;
 }

@@ -18,8 +18,8 @@ function cause(event) {
         ${event.node && badge(event.node, "good")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${event.taints?.map((taint) => badge(taint))}
-        ${!event.known && badge("causes unknown", "warn")}
-        ${event.cut && badge("has more causes", "warn")}
+        ${!event.known && (event.silent?.length ? badge("no answer", "bad") : badge("causes unknown", "warn"))}
+        ${event.cut && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
       <ul>

@@ -1,0 +1,46 @@
+"""A tree of causes as the lines of `meshfold why`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Any, Final
+
+__all__ = ("cause_lines", "silent_in")
+
+#: Of more causes of the same kind in a row, only the first and the last are printed.
+SAME_MAX: Final = 5
+Tree = dict[str, Any]
+
+
+def cause_lines(tree: Tree, indent: str = "") -> Iterator[str]:
+    """Yield a line for each event. Whatever is left out or unknown is named."""
+    by = f" by {tree['operator']}" if tree.get("operator") else ""
+    yield f"{indent}{tree['route'] or 'an event'} on {tree['node'] or 'a node'}{by}{_clock(tree.get('time'))}  {tree['event']}"
+    indent += "  "
+    if not tree["known"]:
+        why = "no answer" if tree.get("silent") else "not retained by a running node, or not granted"
+        yield f"{indent}(causes unknown: {why})"
+    for (route, *_), group in groupby(tree["causes"], lambda one: (one["route"], one["node"], one["known"])):
+        same = list(group)
+        if len(same) > SAME_MAX:
+            yield from cause_lines(same[0], indent)
+            yield f"{indent}({len(same) - 2} more of {route or 'them'}; --json lists them)"
+            same = same[-1:]
+        for cause in same:
+            yield from cause_lines(cause, indent)
+    if tree.get("cut"):
+        yield f"{indent}(followed {len(tree['causes'])} of {tree.get('parents', 'its')} causes)"
+
+
+def silent_in(tree: Tree) -> set[str]:
+    """Return the nodes, with their errors, for lack of whose answers a part of the tree is unknown."""
+    own: set[str] = set() if tree["known"] else set(tree.get("silent", ()))
+    return own.union(*map(silent_in, tree["causes"]))
+
+
+def _clock(time_ns: int | None) -> str:
+    if time_ns is None:
+        return ""
+    minutes, ms = divmod(time_ns // 1_000_000 % 86_400_000, 60_000)
+    return f" at {minutes // 60:02}:{minutes % 60:02}:{ms / 1000:06.3f}Z"

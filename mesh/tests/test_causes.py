@@ -1,0 +1,29 @@
+"""`why` says what it left out, and tells a node that is silent from one that has forgotten."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshfold.core import Graph, Schema, route
+from meshfold.core.errors import TransportTimeout
+from meshfold.mesh.cli.causes import cause_lines, silent_in
+from meshfold.mesh.lineage import EVENTS_MAX, LineageWalk
+
+load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name in ("load", "mean", "alarm"))
+
+
+async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() -> None:
+    sensor, graph, asked = Graph(), Graph(), list[str]()
+    windows = [
+        graph.publish(means, 1, parents=[sensor.publish(load, 1) for _ in range(200)]) for _ in range(3)
+    ]
+
+    async def ask(producer: bytes, event: str, depth: int) -> dict[str, Any]:
+        asked.append(event)
+        raise TransportTimeout("too slow")
+
+    tree = await LineageWalk([graph], lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=windows).id)
+    text = "\n".join(cause_lines(tree))
+    assert text.count("line/press/mean") == text.count("of 200 causes") == 3 and text.count("\n") < 24
+    assert sum(len(mean["causes"]) for mean in tree["causes"]) < EVENTS_MAX
+    assert len(asked) == 1 and silent_in(tree) == {"b: too slow"} and "not retained" not in text
