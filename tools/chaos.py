@@ -1,6 +1,6 @@
 """Run a mesh of real processes under load, cause faults, and check that nothing is lost unnoticed.
 
-    tools/chaos.py --minutes 5           kill, pause and disconnect voters, nodes and the server; fill and lose voters' disks
+    tools/chaos.py --minutes 5           kill, pause and disconnect voters, nodes and servers; fill and lose their disks
     tools/chaos.py --workload durable    the same for durable routes; also wipe the store, rotate keys and revoke the producer
     tools/chaos.py growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
     tools/chaos.py failover --rounds 20  kill the leader, and measure until the mesh works again
@@ -24,22 +24,29 @@ import statistics
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from chaos_durable import Durable
 from chaos_mesh import WAIT_S, ChaosMesh, until
-from chaos_workloads import WORKLOADS
+from chaos_workloads import WORKLOADS, Workload
 from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 
 ALL_WORKLOADS: Final = WORKLOADS | {"durable": Durable}
-#: How long a fault lasts, in seconds.
+#: How long a fault lasts, in seconds. One in ten is long enough for connections and members to time out.
 FAULT_S: Final = (0.2, 4.0)
+LONG_FAULT_S: Final = (10.0, 25.0)
 #: Seconds without faults before the checks.
 CALM_S: Final = 6.0
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"{time.strftime('%X')} {text}\n")
 
 
 class Faults:
@@ -58,45 +65,58 @@ class Faults:
 
     async def lasts(self, fault: str, *names: str) -> None:
         """Count a fault, and return when it is to be repaired."""
-        self.counts[fault] += 1
-        sys.stderr.write(f"{time.strftime('%X')} {fault} {' '.join(names)}\n")
-        await asyncio.sleep(self._chance.uniform(*FAULT_S))
+        self.counts.update({f"{fault}: {self._role(name)}" for name in names} or {fault})
+        seconds = self._chance.uniform(*(LONG_FAULT_S if self._chance.random() < 0.1 else FAULT_S))
+        _say(f"{' '.join((fault, *names))} for {seconds:.1f} s")
+        await asyncio.sleep(seconds)
+
+    def _role(self, name: str) -> str:
+        return "server" if name in self._mesh.network.names else "voter" if name[1:].isdigit() else "node"
 
     async def kill(self, *names: str) -> None:
-        """Kill nodes, and start them again."""
+        """Kill nodes or servers, and start them again."""
         for name in names:
             self._mesh.kill(name)
         await self.lasts("kill", *names)
         await asyncio.gather(*map(self._mesh.start, names))
 
     async def pause(self, name: str) -> None:
-        """Stop the process of a node or of the server for a while."""
-        pid = self._mesh.server.pid if name == "server" else self._mesh.processes[name].pid
+        """Stop the process of a node or a server for a while."""
+        pid = self._mesh.pid(name)
         os.kill(pid, signal.SIGSTOP)
         try:
             await self.lasts("pause", name)
         finally:
             os.kill(pid, signal.SIGCONT)
 
-    async def disconnect(self, name: str) -> None:
-        """Cut the connection of a node."""
-        self._mesh.links[name].cut()
-        await self.lasts("disconnect", name)
-        self._mesh.links[name].up = True
-
-    async def kill_server(self) -> None:
-        """Kill the server, and start it again."""
-        os.kill(self._mesh.server.pid, signal.SIGKILL)
-        await self.lasts("kill server")
-        self._mesh.restart_server()
+    async def disconnect(self, name: str, *, only_routes: bool = False) -> None:
+        """Cut the connections of a node or a server. With `only_routes`, the server keeps its clients, so the mesh splits."""
+        silently = self._chance.random() < 0.5
+        with contextlib.ExitStack() as stack:
+            for link in self._mesh.network.links(name, only_routes=only_routes):
+                stack.enter_context(link.cut(silently=silently))
+            await self.lasts("split" if only_routes else "black hole" if silently else "disconnect", name)
 
     async def fill_disk(self, name: str) -> None:
-        """Let every write of a voter fail beyond the first 4 KiB of a file."""
-        pid = self._mesh.processes[name].pid
+        """Let every write of a node or a server fail beyond the first 4 KiB of a file."""
+        pid = self._mesh.pid(name)
         before = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
         await self.lasts("full disk", name)
-        resource.prlimit(pid, resource.RLIMIT_FSIZE, before)
+        if name in self._mesh.network.names:
+            # After a failed write, a server does not use the stream until it is restarted.
+            self._mesh.kill(name)
+            await self._mesh.start(name)
+        else:
+            resource.prlimit(pid, resource.RLIMIT_FSIZE, before)
+
+    async def wipe_servers(self, *names: str) -> None:
+        """Kill servers, and start them with empty disks."""
+        for name in names:
+            self._mesh.kill(name)
+            shutil.rmtree(self._mesh.folder / name)
+        await self.lasts("lost disk", *names)
+        await asyncio.gather(*map(self._mesh.start, names))
 
     async def lose_disk(self, name: str) -> None:
         """Delete a voter, and replace it by a new node."""
@@ -112,7 +132,7 @@ class Faults:
 
     def kinds(self) -> list[Callable[[], Awaitable[object]]]:
         """One fault of each kind, in random order. Each picks its victims when it begins."""
-        mesh, pick = self._mesh, self._chance.choice
+        mesh, pick, servers = self._mesh, self._chance.choice, self._mesh.network.names
 
         def node() -> str:
             return pick(sorted(set(mesh.processes) - set(mesh.voters)) or mesh.voters)
@@ -123,9 +143,14 @@ class Faults:
             lambda: self.kill(*mesh.voters, *self._killable[: pick((0, 1, 2))]),
             lambda: asyncio.gather(self.pause(mesh.leader()), self.disconnect(node())),
             lambda: asyncio.gather(self.disconnect(pick(mesh.voters)), self.pause(node())),
-            lambda: self.pause("server"),
-            self.kill_server,
-            lambda: self.fill_disk(pick(mesh.voters)),
+            lambda: asyncio.gather(self.fill_disk(pick(mesh.voters)), self.fill_disk(node())),
+            lambda: self.kill(pick(servers)),
+            lambda: self.kill(*servers),
+            lambda: self.pause(pick(servers)),
+            lambda: self.disconnect(pick(servers)),
+            lambda: self.disconnect(pick(servers), only_routes=len(servers) > 1),
+            lambda: self.fill_disk(pick(servers)),
+            lambda: self.wipe_servers(pick(servers)),
             lambda: self.lose_disk(pick(mesh.voters)),
             *self.more,
         ]
@@ -153,13 +178,62 @@ async def _toggle(mesh: ChaosMesh, name: str) -> None:
     mesh.voters = others if name in mesh.voters else [*others, name]
 
 
-async def chaos(faults: Faults, chance: random.Random, seconds: float) -> None:
-    """Cause one fault after the other, and each kind at least once."""
+class Checks:
+    """Records what goes wrong, and lets the run continue."""
+
+    def __init__(self, mesh: ChaosMesh, workloads: Iterable[Workload]) -> None:
+        self._mesh = mesh
+        self._workloads = list(workloads)
+        #: a sentence for each check that did not hold
+        self.failed: list[str] = []
+        #: seconds from the repair of each fault until all load got through again
+        self.recoveries_s: list[float] = []
+
+    def _fail(self, text: str) -> None:
+        self.failed.append(f"{time.strftime('%X')} {text}")
+        _say(f"FAILED: {text}")
+
+    @contextlib.contextmanager
+    def recording(self) -> Generator[None]:
+        """Turn an error into a failed check."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - the run goes on, and fails at its end
+            traceback.print_exc()
+            self._fail(repr(error))
+
+    def _progress(self) -> dict[str, int]:
+        return {what: count for one in self._workloads for what, count in one.progress().items()}
+
+    async def recovery(self) -> None:
+        """Check that every process runs, and wait until all load gets through."""
+        began_s = time.monotonic()
+        with self.recording():
+            for name in self._mesh.exited():
+                self._fail(f"{name} has exited")
+                await self._mesh.start(name)
+            await asyncio.gather(*map(self._rises, self._progress()))
+        self.recoveries_s.append(time.monotonic() - began_s)
+
+    async def _rises(self, what: str) -> None:
+        # The first rise may be from before the fault.
+        for _ in range(2):
+            await until(partial(self._exceeds, what, self._progress()[what]), f"{what} continue")
+
+    def _exceeds(self, what: str, count: int) -> bool:
+        return self._progress()[what] > count
+
+
+async def chaos(faults: Faults, checks: Checks, seconds: float) -> None:
+    """Cause one fault after the other. No kind is repeated before all others have had their turn."""
     end = time.monotonic() + seconds
-    while time.monotonic() < end:
+    while True:
         for fault in faults.kinds():
-            await fault()
-            await asyncio.sleep(chance.uniform(0.0, 2.0))
+            with checks.recording():
+                await fault()
+            await checks.recovery()
+            if time.monotonic() > end:
+                return
 
 
 async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds: int) -> None:
@@ -172,7 +246,7 @@ async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds:
                 if chance.random() < 0.25:
                     await asyncio.sleep(chance.uniform(0.0, 0.5))
                     await faults.kill(chance.choice((name, mesh.leader(), chance.choice(mesh.voters))))
-        sys.stderr.write(f"{time.strftime('%X')} round {number} ends with {mesh.voters[0]}\n")
+        _say(f"round {number} ends with {mesh.voters[0]}")
 
 
 async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]:
@@ -199,10 +273,11 @@ async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]
         await until(lambda term=term: mesh.terms()[-1][0] > term, "another voter leads")  # type: ignore[misc]  # the default binds the term
         times["leader"].append(next(at_s for later, at_s, _ in mesh.terms() if later > term) - began_s)
         await mesh.start(leader)
-    return {
-        what: {"median_ms": round(1000 * statistics.median(all_s)), "max_ms": round(1000 * max(all_s))}
-        for what, all_s in times.items()
-    }
+    return {what: _summary(all_s) for what, all_s in times.items()}
+
+
+def _summary(all_s: list[float]) -> dict[str, int]:
+    return {"median_ms": round(1000 * statistics.median(all_s)), "max_ms": round(1000 * max(all_s))}
 
 
 async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
@@ -210,8 +285,8 @@ async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     chance, scenario = random.Random(options.seed), options.scenario
     document: dict[str, Any] = {"scenario": scenario, "seed": options.seed, "failed": []}
     async with contextlib.AsyncExitStack() as stack:
-        mesh = ChaosMesh(folder, stack, proxied=scenario == "faults")
-        await mesh.start("v1")
+        mesh = ChaosMesh(folder, stack, servers=options.servers, proxied=scenario == "faults")
+        await mesh.found()
         await mesh.enrol("driver", operator=True)
         driver = await stack.enter_async_context(mesh.node("driver"))
         while scenario != "growth" and len(mesh.voters) < 3:
@@ -225,18 +300,23 @@ async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         faults.more = [
             kind for one in workloads.values() if isinstance(one, Durable) for kind in one.faults(faults)
         ]
-        if scenario == "growth":
-            await growth(mesh, faults, chance, options.rounds)
-        else:
-            await chaos(faults, chance, 60 * options.minutes)
+        checks = Checks(mesh, workloads.values())
+        with checks.recording():
+            if scenario == "growth":
+                await growth(mesh, faults, chance, options.rounds)
+            else:
+                await chaos(faults, checks, 60 * options.minutes)
         await asyncio.sleep(CALM_S)
+        await checks.recovery()
         for name, workload in workloads.items():
-            document[name], wrong = await workload.finish(only_voters_failed=scenario == "growth")
-            document["failed"] += wrong
-        document["failed"] += [
-            f"{name} has exited" for name, one in mesh.processes.items() if one.poll() is not None
-        ]
-        return document | {"faults": faults.counts}
+            with checks.recording():
+                document[name], wrong = await workload.finish(only_voters_failed=scenario == "growth")
+                checks.failed += wrong
+        return document | {
+            "failed": checks.failed,
+            "faults": dict(sorted(faults.counts.items())),
+            "recovery": _summary(checks.recoveries_s),
+        }
 
 
 def main() -> int:
@@ -247,6 +327,7 @@ def main() -> int:
     parser.add_argument("scenario", nargs="?", choices=("faults", "growth", "failover"), default="faults")
     parser.add_argument("--minutes", type=float, default=5.0, help="how long to cause faults, at least")
     parser.add_argument("--rounds", type=int, default=10, help="rounds of growth or failover")
+    parser.add_argument("--servers", type=int, choices=(1, 3), default=3, help="how many NATS servers")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument(
         "--workload", action="append", choices=list(ALL_WORKLOADS), help=f"default: {', '.join(WORKLOADS)}"

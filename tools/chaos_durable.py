@@ -8,10 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import resource
-import shutil
-import signal
 import time
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
@@ -142,25 +138,16 @@ class Durable(Workload):
     def faults(self, faults: Faults) -> list[Callable[[], Awaitable[object]]]:
         """Faults of the stores, of keys and of grants."""
         return [
-            lambda: self._wipe(faults),
-            lambda: self._fill_server(faults),
+            lambda: faults.wipe_servers(*self.mesh.network.names),
             lambda: self._revoke(faults),
             lambda: asyncio.gather(self._rotate(faults), faults.kill("relay")),
             lambda: faults.fill_disk("source"),
             lambda: faults.fill_disk("relay"),
         ]
 
-    async def _wipe(self, faults: Faults) -> None:
-        os.kill(self.mesh.server.pid, signal.SIGKILL)
-        await faults.lasts("wiped store")
-        shutil.rmtree(self.mesh.folder / "server" / "jetstream")
-        self.mesh.restart_server()
-
-    async def _fill_server(self, faults: Faults) -> None:
-        resource.prlimit(self.mesh.server.pid, resource.RLIMIT_FSIZE, (4096, 4096))
-        await faults.lasts("full disk", "server")
-        # After a failed write the server does not use the stream until it is restarted.
-        self.mesh.restart_server()
+    def progress(self) -> dict[str, int]:
+        """How many events have passed both routes."""
+        return {"relayed events": len(self._received[1])}
 
     async def _rotate(self, faults: Faults) -> None:
         await self._ask("key_rotate", route=">")

@@ -1,4 +1,4 @@
-"""The mesh of `chaos.py`: a server, and nodes that each have their own process, folder and connection, which can be cut."""
+"""The mesh of `chaos.py`: servers, and nodes that each have their own process, folder and connection, which can be cut."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 from typing import Final
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from chaos_network import Network
 from meshfold.mesh import Node
-from meshfold.mesh.broker.server import EmbeddedServer, guarded
+from meshfold.mesh.broker.server import guarded
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.enrolment import AuthorityFolder, RootLock, capabilities_for
 from meshfold.mesh.enrolment.init_mesh import init_mesh
@@ -24,7 +24,7 @@ from meshfold.mesh.enrolment.local_enrolment import operator_of
 from meshfold.mesh.voter.voter_admin import VoterAdmin
 
 #: How long anything may take before the run fails.
-WAIT_S: Final = 120.0
+WAIT_S: Final = 180.0
 VOTER_APP: Final = "chaos_workloads:note_terms"
 
 
@@ -37,46 +37,7 @@ async def until(condition: Callable[[], object], what: str) -> None:
     while not condition():
         if time.monotonic() > end:
             raise TimeoutError(f"waited {WAIT_S:.0f} s until {what}")
-        await asyncio.sleep(0.02)
-
-
-class Link:
-    """A TCP proxy between one node and the server."""
-
-    def __init__(self, port: int, jobs: BackgroundTasks) -> None:
-        self._port = port
-        self._jobs = jobs
-        self._writers: set[asyncio.StreamWriter] = set()
-        self.up = True
-        self.url = ""
-
-    async def listen(self) -> asyncio.Server:
-        """Accept connections at `url`."""
-        server = await asyncio.start_server(
-            lambda *ends: self._jobs.start(self._serve(*ends)), "127.0.0.1", 0
-        )
-        self.url = f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        return server
-
-    def cut(self) -> None:
-        """End all connections, and refuse new ones until `up` is set again."""
-        self.up = False
-        for writer in self._writers:
-            writer.transport.abort()
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError):
-            if self.up:
-                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._port)
-                await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer))
-
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._writers.add(writer)
-        with contextlib.closing(writer), contextlib.suppress(OSError):
-            while (data := await reader.read(1 << 16)) and not writer.is_closing():
-                writer.write(data)
-                await writer.drain()
-        self._writers.discard(writer)
+        await asyncio.sleep(0.05)
 
 
 class ChaosMesh:
@@ -86,28 +47,37 @@ class ChaosMesh:
     :param proxied: whether nodes connect through a `Link`
     """
 
-    def __init__(self, folder: Path, stack: contextlib.AsyncExitStack, *, proxied: bool) -> None:
+    def __init__(
+        self, folder: Path, stack: contextlib.AsyncExitStack, *, servers: int, proxied: bool
+    ) -> None:
         self.folder = folder
-        self._stack = stack
         self._proxied = proxied
-        self._jobs = BackgroundTasks()
         lock = RootLock(key=os.urandom(32))
         init_mesh(folder / "v1", lock, mesh="chaos", voters=("v1",), url="nats://127.0.0.1:4222")
         self.voters = ["v1"]
         self._made = 1
-        self._root, self._accounts = self._authority("v1").root(lock), self._authority("v1").accounts
-        self.server = EmbeddedServer.start(folder / "server", self._accounts)
+        self._root = self._authority("v1").root(lock)
+        self.network = Network(folder, self._authority("v1").accounts, servers)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.links: dict[str, Link] = {}
         self._apps = {"v1": VOTER_APP}
         stack.push_async_callback(self._close)
+
+    async def found(self) -> None:
+        """Start the servers and the first voter."""
+        for name in (*self.network.names, "v1"):
+            await self.start(name)
+        self._own_url = await self._url("driver")
+
+    async def _url(self, name: str) -> str:
+        direct = [server.url for server in self.network.servers.values()]
+        return ",".join(await self.network.urls(name) if self._proxied else direct)
 
     def _authority(self, voter: str) -> AuthorityFolder:
         return AuthorityFolder.open(self.folder / voter / "authority")
 
     def node(self, name: str) -> Node:
         """A joined node, to run in this process."""
-        return Node.open(state_dir=self.folder / name, nats=self.server.url)
+        return Node.open(state_dir=self.folder / name, nats=self._own_url)
 
     async def enrol(self, name: str, *, at: str | None = None, operator: bool = False) -> None:
         """Let a node join, with a token of a voter."""
@@ -116,7 +86,7 @@ class ChaosMesh:
             name=name,
             roles=("node",),
             capabilities=capabilities_for(name, operator=operator),
-            url=self.server.url,
+            url=self._own_url,
             expires_ms=int(time.time() + 3600) * 1000,
         )
         await join(token.encode(), self.folder / name, wait_s=WAIT_S)
@@ -134,11 +104,11 @@ class ChaosMesh:
         return name
 
     async def start(self, name: str) -> None:
-        """Start the process of a node, and wait until the node runs."""
-        if self._proxied and name not in self.links:
-            self.links[name] = Link(self.server.port, self._jobs)
-            self._stack.callback((await self.links[name].listen()).close)
-        url = self.links[name].url if self._proxied else self.server.url
+        """Start a node or a server, and wait until it runs."""
+        if name in self.network.names:
+            await self.network.start(name)
+            return
+        url = await self._url(name)
         options = (
             "--dir",
             str(self.folder / name),
@@ -169,20 +139,26 @@ class ChaosMesh:
             raise ChildProcessError(f"{name} did not start: {path.read_bytes()[begin:][-2000:].decode()}")
 
     def kill(self, name: str) -> None:
-        """End a node with SIGKILL."""
-        process = self.processes.pop(name)
-        process.kill()
-        process.wait()
+        """End a node or a server with SIGKILL."""
+        if name in self.network.names:
+            self.network.kill(name)
+        else:
+            with self.processes.pop(name) as process:
+                process.kill()
 
-    def restart_server(self) -> None:
-        """Start the server again, on the same port."""
-        self.server.stop()
-        self.server = EmbeddedServer.start(self.folder / "server", self._accounts, port=self.server.port)
+    def pid(self, name: str) -> int:
+        """The process id of a node or a server."""
+        return (self.network.servers.get(name) or self.processes[name]).pid
+
+    def exited(self) -> list[str]:
+        """The servers and nodes that have ended by themselves."""
+        servers = [name for name, server in self.network.servers.items() if not server.alive]
+        return servers + [name for name, process in self.processes.items() if process.poll() is not None]
 
     @contextlib.asynccontextmanager
     async def admin(self, at: str) -> AsyncGenerator[VoterAdmin]:
         """What `meshfold voter` uses at a voter."""
-        context, _ = find_mesh(None, None, {"dir": str(self.folder / at), "nats": self.server.url})
+        context, _ = find_mesh(None, None, {"dir": str(self.folder / at), "nats": self._own_url})
         async with Node(
             operator_of(self._authority(at).issuer.certificate.identity_pub), context, quiet=True
         ) as node:
@@ -202,10 +178,9 @@ class ChaosMesh:
 
     def leader(self) -> str:
         """The voter that led last."""
-        return self.terms()[-1][2]
+        return next((name for _, _, name in reversed(self.terms()) if name in self.voters), self.voters[0])
 
     async def _close(self) -> None:
         for name in list(self.processes):
             self.kill(name)
-        await self._jobs.close()
-        self.server.stop()
+        await self.network.close()

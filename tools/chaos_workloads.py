@@ -21,15 +21,13 @@ from meshfold.mesh import Node
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 
 EVENTS_PER_S: Final = 2000
-#: Seconds after the last fault within which the accounting has to add up.
-SETTLE_S: Final = 30.0
 NUMBERS: Final = route("producer", "chaos", "numbers", schema=Schema.int())
 
 
 class Workload(ABC):
     """Some load, and its checks.
 
-    :param driver: an administrator's node in the process of the run; only faults of the server reach it
+    :param driver: an administrator's node in the process of the run; only faults of the servers reach it
     """
 
     #: nodes that may be killed; all nodes may be paused and disconnected
@@ -42,6 +40,10 @@ class Workload(ABC):
     @abstractmethod
     async def start(self) -> None:
         """Start the load."""
+
+    @abstractmethod
+    def progress(self) -> dict[str, int]:
+        """Numbers that rise while the load gets through. After each fault, all of them have to rise again."""
 
     @abstractmethod
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
@@ -71,7 +73,7 @@ async def note_terms(node: Node, stop: asyncio.Event) -> None:
             with contextlib.suppress(OSError):
                 _append(f"{node.name}.terms", f"{term} {time.monotonic()}")
                 noted = term
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.02)
 
 
 async def produce(node: Node, stop: asyncio.Event) -> None:
@@ -79,7 +81,7 @@ async def produce(node: Node, stop: asyncio.Event) -> None:
     node.share(NUMBERS)
     first, count, last_s = time.monotonic_ns(), 0, time.monotonic()
     while not stop.is_set():
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.05)
         due = int((time.monotonic() - last_s) * EVENTS_PER_S)
         last_s += due / EVENTS_PER_S
         if _exists("produce"):
@@ -102,7 +104,7 @@ async def count_numbers(node: Node, stop: asyncio.Event) -> None:
         await node.read(NUMBERS).ready(WAIT_S)
         while not stop.is_set():
             _write(node.name, counts)
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(0.5)
 
 
 class Events(Workload):
@@ -118,10 +120,16 @@ class Events(Workload):
             await until((self.mesh.folder / f"{name}.json").exists, f"{name} reads")
         (self.mesh.folder / "produce").touch()
 
+    def progress(self) -> dict[str, int]:
+        """The last number at each reader."""
+        return {f"events at {name}": self._report(name)["last"] for name in ("reader", "witness")}
+
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
         """Stop publishing. Every event has to be explained; and delivered, if only voters failed."""
+        (self.mesh.folder / "producer.json").unlink(missing_ok=True)
         (self.mesh.folder / "produce").unlink()
-        end = time.monotonic() + SETTLE_S
+        await until((self.mesh.folder / "producer.json").exists, "the producer stops")
+        end = time.monotonic() + WAIT_S
         while True:
             await asyncio.sleep(1.0)
             figures = {name: await self._account(name) for name in ("reader", "witness")}
@@ -174,11 +182,15 @@ class Decisions(Workload):
         self._acknowledged = self._tried = self._index = self._lost = 0
         self._job = asyncio.create_task(self._run())
 
+    def progress(self) -> dict[str, int]:
+        """The counter."""
+        return {"decisions": self._acknowledged}
+
     async def _run(self) -> None:
         while True:
             with contextlib.suppress(*TRANSIENT):
                 await self._step()
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.25)
 
     async def _step(self) -> None:
         log = self.driver.control_log
@@ -191,10 +203,9 @@ class Decisions(Workload):
             self._acknowledged, self._index = self._tried, index
 
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
-        """Read and write once more. Also check that no term had two leaders."""
+        """Stop writing. Also check that no term had two leaders."""
         wrong = [f"writing failed: {self._job.exception()!r}"] if self._job.done() else []
         await end_jobs((self._job,))
-        await self._step()
         leaders = Counter(term for term, _ in {(term, name) for term, _, name in self.mesh.terms()})
         wrong += [f"term {term} had {count} leaders" for term, count in leaders.items() if count > 1]
         wrong += [f"{self._lost} reads missed a decision"] if self._lost else []

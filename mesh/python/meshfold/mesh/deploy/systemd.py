@@ -15,9 +15,11 @@ from meshfold.mesh.broker import BrokerAccounts, find_server
 from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
 from meshfold.mesh.enrolment.init_mesh import NATS_PORT
 
-__all__ = ("cluster_config", "nats_unit", "node_unit")
+__all__ = ("CLUSTER_OPTIONS", "cluster_config", "nats_unit", "node_unit")
 
 CLUSTER_PORT: Final = 6222
+#: With these pings, a server notices within seconds that another has lost power. The default takes over a minute.
+CLUSTER_OPTIONS: Final = '  name: meshfold\n  no_advertise: true\n  ping_interval: "2s"\n  ping_max: 3\n'
 _UNIT: Final = """\
 [Unit]
 Description={description}
@@ -103,9 +105,7 @@ def cluster_config(accounts: BrokerAccounts, urls: str) -> str:
         hosts = (one.netloc.removesuffix(f":{port}") for one in servers)
         routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
         text += (
-            f"cluster {{\n  name: meshfold\n  port: {CLUSTER_PORT}\n  no_advertise: true\n"
-            # Notice within seconds that a host has lost power. The default takes over a minute.
-            '  ping_interval: "2s"\n  ping_max: 3\n'
+            f"cluster {{\n{CLUSTER_OPTIONS}  port: {CLUSTER_PORT}\n"
             f'  authorization {{ user: route, password: "{password}" }}\n  routes: {routes}\n}}\n'
         )
     return text + accounts.config()
