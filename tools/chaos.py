@@ -126,9 +126,9 @@ class Faults:
         shutil.rmtree(mesh.folder / name)
         await self.lasts("lost disk", name)
         new = await mesh.add_spare()
+        mesh.voters.append(new)
         async with mesh.admin(mesh.voters[0]) as admin:
             await _repeat_if_refused(lambda: admin.replace(name, new))
-        mesh.voters.append(new)
 
     def kinds(self) -> list[Callable[[], Awaitable[object]]]:
         """One fault of each kind, in random order. Each picks its victims when it begins."""

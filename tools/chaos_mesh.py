@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import multiprocessing
 import os
-import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncGenerator, Callable
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Final
 
 from chaos_network import Network
 from meshfold.mesh import Node
-from meshfold.mesh.broker.server import guarded
+from meshfold.mesh.cli import main
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.enrolment import AuthorityFolder, RootLock, capabilities_for
 from meshfold.mesh.enrolment.init_mesh import init_mesh
@@ -26,6 +28,10 @@ from meshfold.mesh.voter.voter_admin import VoterAdmin
 #: How long anything may take before the run fails.
 WAIT_S: Final = 180.0
 VOTER_APP: Final = "chaos_workloads:note_terms"
+
+# Nodes are forked from a process that has done their imports. Otherwise these take most of the processor time of a run.
+_FORKS: Final = multiprocessing.get_context("forkserver")
+_PRELOADED: Final = ("cli.app", "cli.node_run", "node.node", "node.session", "voter.store")
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
@@ -40,6 +46,33 @@ async def until(condition: Callable[[], object], what: str) -> None:
         await asyncio.sleep(0.05)
 
 
+def _end_with_parent() -> None:
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+    parent.join()
+    os._exit(1)
+
+
+def _run_node(folder: Path, name: str, url: str, app: str) -> None:
+    """Run `meshfold node run` in this process."""
+    threading.Thread(target=_end_with_parent, daemon=True).start()
+    os.chdir(folder)
+    os.environ["MESHFOLD_CONTEXTS"] = str(folder / "contexts")
+    with Path(f"{name}.log").open("ab") as log:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(log.fileno(), stream.fileno())
+    sys.argv = [
+        "meshfold",
+        "node",
+        "run",
+        f"--dir={name}",
+        f"--nats={url}",
+        f"--app={app}",
+        f"--wait={WAIT_S}",
+    ]
+    main()
+
+
 class ChaosMesh:
     """A mesh below one folder. It begins with the voter `v1`.
 
@@ -52,13 +85,14 @@ class ChaosMesh:
     ) -> None:
         self.folder = folder
         self._proxied = proxied
+        _FORKS.set_forkserver_preload([f"meshfold.mesh.{name}" for name in _PRELOADED])
         lock = RootLock(key=os.urandom(32))
         init_mesh(folder / "v1", lock, mesh="chaos", voters=("v1",), url="nats://127.0.0.1:4222")
         self.voters = ["v1"]
         self._made = 1
         self._root = self._authority("v1").root(lock)
         self.network = Network(folder, self._authority("v1").accounts, servers)
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, BaseProcess] = {}
         self._apps = {"v1": VOTER_APP}
         stack.push_async_callback(self._close)
 
@@ -109,33 +143,17 @@ class ChaosMesh:
             await self.network.start(name)
             return
         url = await self._url(name)
-        options = (
-            "--dir",
-            str(self.folder / name),
-            "--nats",
-            url,
-            "--app",
-            self._apps[name],
-            "--wait",
-            f"{WAIT_S}",
-        )
-        env = os.environ | {
-            "PYTHONPATH": str(Path(__file__).parent),
-            "MESHFOLD_CONTEXTS": str(self.folder / "contexts"),
-        }
         path = self.folder / f"{name}.log"
-        with path.open("ab") as log:
-            command, begin = (
-                guarded(sys.executable, "-m", "meshfold.mesh", "node", "run", *options),
-                log.tell(),
-            )
-            process = subprocess.Popen(command, stdout=log, stderr=log, env=env, cwd=self.folder)  # noqa: ASYNC220 - it must be a child of this thread
-        self.processes[name] = process
-        await until(
-            lambda: process.poll() is not None or b" runs in mesh " in path.read_bytes()[begin:],
-            f"{name} runs",
+        path.touch()
+        begin = path.stat().st_size
+        process = self.processes[name] = _FORKS.Process(
+            target=_run_node, args=(self.folder, name, url, self._apps[name])
         )
-        if process.poll() is not None:
+        process.start()
+        await until(
+            lambda: not process.is_alive() or b" runs in mesh " in path.read_bytes()[begin:], f"{name} runs"
+        )
+        if not process.is_alive():
             raise ChildProcessError(f"{name} did not start: {path.read_bytes()[begin:][-2000:].decode()}")
 
     def kill(self, name: str) -> None:
@@ -143,17 +161,20 @@ class ChaosMesh:
         if name in self.network.names:
             self.network.kill(name)
         else:
-            with self.processes.pop(name) as process:
-                process.kill()
+            process = self.processes.pop(name)
+            process.kill()
+            process.join()
 
     def pid(self, name: str) -> int:
         """The process id of a node or a server."""
-        return (self.network.servers.get(name) or self.processes[name]).pid
+        pid = (self.network.servers.get(name) or self.processes[name]).pid
+        assert pid is not None
+        return pid
 
     def exited(self) -> list[str]:
         """The servers and nodes that have ended by themselves."""
         servers = [name for name, server in self.network.servers.items() if not server.alive]
-        return servers + [name for name, process in self.processes.items() if process.poll() is not None]
+        return servers + [name for name, process in self.processes.items() if not process.is_alive()]
 
     @contextlib.asynccontextmanager
     async def admin(self, at: str) -> AsyncGenerator[VoterAdmin]:
