@@ -5,6 +5,7 @@ Retiring revokes the key and every grant of a member. Removing deletes its recor
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from meshfold.core.errors import ConfigError
@@ -20,9 +21,15 @@ __all__ = ("MemberHandlers",)
 
 
 class MemberHandlers:
-    """Answers queries about members at one voter."""
+    """Answers queries about members at one voter.
 
-    def __init__(self, runtime: Runtime, handlers: Handlers, control: Control) -> None:
+    :param revoking: held while a grant is revoked
+    """
+
+    def __init__(
+        self, runtime: Runtime, handlers: Handlers, control: Control, revoking: asyncio.Lock
+    ) -> None:
+        self._revoking = revoking
         self._runtime = runtime
         self._control = control
         handlers.answers("members", self.members)
@@ -50,11 +57,11 @@ class MemberHandlers:
                 item=identity.name,
             )
         store = self._control.policy_store
-        if identity.node_pub not in store.record.revoked:
-            # One by one, because the last revocation also replaces the key that all members share.
-            for grant in await self._grants(identity):
-                await store.revoke([grant.hash], grant)
-            await store.revoke([identity.node_pub], None)
+        # A client repeats a query that takes long. The second one waits for the first, and then has nothing to do.
+        async with self._revoking:
+            if identity.node_pub not in store.record.revoked:
+                grants = await self._grants(identity)
+                await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
         record = store.record
         return {
             **self._document(identity),

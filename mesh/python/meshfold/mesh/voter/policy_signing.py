@@ -68,6 +68,7 @@ class PolicySigning:
         self._shared = shared
         self._last_signed = LastSigned(signed)
         self._signing = asyncio.Lock()
+        self._fetching = asyncio.Lock()
         #: queries whose signatures are no longer needed
         self._late: set[asyncio.Task[Any]] = set()
         responder.answers("policy_sign", self.answer_sign)
@@ -164,19 +165,20 @@ class PolicySigning:
         """Fetch the keys that this voter's log lists. Raises as `fetch_keys`."""
         await self.fetch_keys(self._shared.applied(self._applied().epochs))
 
-    async def _fetch_from(self, voter: Identity, missing: Mapping[str, bytes]) -> None:
-        names = sorted(missing)
-        for start in range(0, len(names), PAGE_MAX):
-            page = {"names": names[start : start + PAGE_MAX]}
-            answer = await self._requester.ask(voter, "voter_keys", page, ASK_S)
-            given = answer.get("keys")
-            if not isinstance(given, dict):
-                raise FrameRejected("format", "no keys")
-            try:
-                keys = {str(name): str(key) for name, key in given.items()}
-                await asyncio.to_thread(self._shared.take, missing, keys)
-            except ValueError as error:
-                raise FrameRejected("format", str(error)) from None
+    async def _fetch_from(self, voter: Identity, wanted: Mapping[str, bytes]) -> None:
+        # The leader repeats a query that takes long. Two threads must not write the file of the same key.
+        async with self._fetching:
+            names = sorted(self._shared.missing(wanted))
+            for start in range(0, len(names), PAGE_MAX):
+                page = {"names": names[start : start + PAGE_MAX]}
+                given = (await self._requester.ask(voter, "voter_keys", page, ASK_S)).get("keys")
+                if not isinstance(given, dict):
+                    raise FrameRejected("format", "no keys")
+                try:
+                    keys = {str(name): str(key) for name, key in given.items()}
+                    await asyncio.to_thread(self._shared.take, wanted, keys)
+                except ValueError as error:
+                    raise FrameRejected("format", str(error)) from None
 
     # -- answering --
 

@@ -290,11 +290,18 @@ class PolicyStore:
         await self._announce([path], members=False)
         return record
 
+    async def _draw_members(self) -> int:
+        """Generate the next members' key, and return when it begins. The voters that sign the next record fetch it."""
+        # Not during a change, which would list the key in the log before a majority has it.
+        async with self._changing:
+            store, at_ms = self.tree.store, self._stamped_ms() + LEAD_MS
+            await asyncio.to_thread(store.draw_members, store.members()[-1][0] + 1, at_ms)
+        return at_ms
+
     async def rotate_all(self, revoked: frozenset[bytes] = frozenset()) -> None:
         """Replace every key, because a node that knows them all is no longer a voter. Also revoke these public keys."""
         await self.lead()
-        at_ms = self._stamped_ms() + LEAD_MS
-        await asyncio.to_thread(self.tree.store.draw_members, self.tree.store.members()[-1][0] + 1, at_ms)
+        at_ms = await self._draw_members()
 
         def raised(record: PolicyRecord) -> PolicyRecord:
             paths = [(), *shreddable_below(record.epochs, [()])]
@@ -306,10 +313,13 @@ class PolicyStore:
         await self._announce([()], members=True)
 
     async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:
-        """Revoke grants or keys. The policy epoch rises, and the routes that the grant opened get new keys at once."""
+        """Revoke grants or keys. The policy epoch rises, and the routes that the grant opened get new keys at once.
+
+        :param grant: None replaces every key
+        """
         gone = frozenset(items)
         paths: list[Path] = paths_of(grant) if grant is not None else [()]
-        holder_left = grant is not None and all(
+        holder_left = grant is None or all(
             one.hash in gone for one in self._runtime.book.grants_of(grant.tag)
         )
 
@@ -320,10 +330,7 @@ class PolicyStore:
             return replace(record, policy_epoch=epoch, revoked=record.revoked | gone, epochs=epochs)
 
         if holder_left:
-            # Before the record is signed, so that the voters that sign it have this key, too.
-            epoch, _, _ = self.tree.store.members()[-1]
-            begins_ms = self._stamped_ms() + LEAD_MS
-            await asyncio.to_thread(self.tree.store.draw_members, epoch + 1, begins_ms)
+            await self._draw_members()
         record = await self.change(revoked)
         await self._announce(paths, members=holder_left)
         return record

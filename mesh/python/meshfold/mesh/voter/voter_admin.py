@@ -112,10 +112,13 @@ class VoterAdmin:
         """Add `new`, remove `old`, and retire it."""
         if old == new:
             raise ConfigError(f"{old} cannot replace itself", fix="join a node with another name", item=new)
-        await self._check_known(old)
+        await self._drive(partial(self._check_known, old))
         await self.add(new)
         await self.remove(old)
-        await self._voter_client.ask("member_retire", {"node": old}, ASK_S)
+        await self._drive(partial(self._retire, old))
+
+    async def _retire(self, name: str) -> None:
+        await self._voter_client.ask("member_retire", {"node": name}, ASK_S)
 
     async def _ask(self, args: dict[str, Any]) -> str:
         answer = await self._voter_client.ask("voter_change", args, ASK_S)

@@ -96,7 +96,7 @@ class VoterServices:
             runtime, responder, self._bridges, control.members, self._clock_check
         )
         grants = GrantHandlers(runtime, requester, responder, leader, control)
-        MemberHandlers(runtime, leader, control)
+        MemberHandlers(runtime, leader, control, grants.revoking)
         leader.answers("site_vouch", lambda sender, args: self._sites(control).vouch(sender, args))
         leader.answers("site_open", lambda sender, args: self._sites(control).open(sender, args))
         self._keys = KeyHandlers(runtime, requester, leader, control, self._policy_sync, self._clock_check)
