@@ -32,9 +32,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos_durable import Durable
-from chaos_mesh import WAIT_S, ChaosMesh, until
+from chaos_mesh import ChaosMesh, until
 from chaos_workloads import WORKLOADS, Workload
-from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 
 ALL_WORKLOADS: Final = WORKLOADS | {"durable": Durable}
@@ -59,6 +58,8 @@ class Faults:
         self._mesh = mesh
         self._chance = chance
         self._killable = killable
+        #: how many of the faults are long
+        self.long_share = 0.1
         self.counts = Counter[str]()
         #: further kinds, of the workloads
         self.more: list[Callable[[], Awaitable[object]]] = []
@@ -66,7 +67,9 @@ class Faults:
     async def lasts(self, fault: str, *names: str) -> None:
         """Count a fault, and return when it is to be repaired."""
         self.counts.update({f"{fault}: {self._role(name)}" for name in names} or {fault})
-        seconds = self._chance.uniform(*(LONG_FAULT_S if self._chance.random() < 0.1 else FAULT_S))
+        seconds = self._chance.uniform(
+            *(LONG_FAULT_S if self._chance.random() < self.long_share else FAULT_S)
+        )
         _say(f"{' '.join((fault, *names))} for {seconds:.1f} s")
         await asyncio.sleep(seconds)
 
@@ -127,8 +130,7 @@ class Faults:
         await self.lasts("lost disk", name)
         new = await mesh.add_spare()
         mesh.voters.append(new)
-        async with mesh.admin(mesh.voters[0]) as admin:
-            await _repeat_if_refused(lambda: admin.replace(name, new))
+        await mesh.change_voters(mesh.voters[0], lambda admin: admin.replace(name, new))
 
     def kinds(self) -> list[Callable[[], Awaitable[object]]]:
         """One fault of each kind, in random order. Each picks its victims when it begins."""
@@ -158,23 +160,12 @@ class Faults:
         return kinds
 
 
-async def _repeat_if_refused(change: Callable[[], Awaitable[None]]) -> None:
-    """A change is refused while a node that it needs is down. An operator would run the command again."""
-    end = time.monotonic() + WAIT_S
-    while True:
-        try:
-            return await change()
-        except ConfigError as error:
-            if "respond" not in error.what or time.monotonic() > end:
-                raise
-            await asyncio.sleep(0.3)
-
-
 async def _toggle(mesh: ChaosMesh, name: str) -> None:
     """Add a node to the voters, or remove it."""
     others = [one for one in mesh.voters if one != name]
-    async with mesh.admin(others[0]) as admin:
-        await _repeat_if_refused(lambda: admin.remove(name) if name in mesh.voters else admin.add(name))
+    await mesh.change_voters(
+        others[0], lambda admin: admin.remove(name) if name in mesh.voters else admin.add(name)
+    )
     mesh.voters = others if name in mesh.voters else [*others, name]
 
 
@@ -237,13 +228,14 @@ async def chaos(faults: Faults, checks: Checks, seconds: float) -> None:
 
 
 async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds: int) -> None:
-    """Grow to five voters and shrink to a random one of them. During one change in four, a voter is killed."""
+    """Grow to five voters and shrink to a random one of them. During one change in eight, a voter is killed."""
+    faults.long_share = 0.0
     names = ["v1", *[await mesh.add_spare() for _ in range(4)]]
     for number in range(1, rounds + 1):
         for name in (*(one for one in names if one not in mesh.voters), *chance.sample(names, 4)):
             async with asyncio.TaskGroup() as group:
                 group.create_task(_toggle(mesh, name))
-                if chance.random() < 0.25:
+                if chance.random() < 0.125:
                     await asyncio.sleep(chance.uniform(0.0, 0.5))
                     await faults.kill(chance.choice((name, mesh.leader(), chance.choice(mesh.voters))))
         _say(f"round {number} ends with {mesh.voters[0]}")

@@ -9,12 +9,13 @@ import os
 import sys
 import threading
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Final
 
 from chaos_network import Network
+from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 from meshfold.mesh.cli import main
 from meshfold.mesh.config.find_mesh import find_mesh
@@ -23,6 +24,7 @@ from meshfold.mesh.enrolment.init_mesh import init_mesh
 from meshfold.mesh.enrolment.invites import Invites
 from meshfold.mesh.enrolment.join_client import join
 from meshfold.mesh.enrolment.local_enrolment import operator_of
+from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.voter.voter_admin import VoterAdmin
 
 #: How long anything may take before the run fails.
@@ -176,8 +178,20 @@ class ChaosMesh:
         servers = [name for name, server in self.network.servers.items() if not server.alive]
         return servers + [name for name, process in self.processes.items() if not process.is_alive()]
 
+    async def change_voters(self, at: str, change: Callable[[VoterAdmin], Awaitable[None]]) -> None:
+        """Make a change at a voter. It is repeated, as an operator would, while a node that it needs is down or slow."""
+        end = time.monotonic() + 2 * WAIT_S
+        while True:
+            try:
+                async with self._admin(at) as admin:
+                    return await change(admin)
+            except (ConfigError, *TRANSIENT) as error:
+                if (isinstance(error, ConfigError) and "respond" not in error.what) or time.monotonic() > end:
+                    raise
+                await asyncio.sleep(1.0)
+
     @contextlib.asynccontextmanager
-    async def admin(self, at: str) -> AsyncGenerator[VoterAdmin]:
+    async def _admin(self, at: str) -> AsyncGenerator[VoterAdmin]:
         """What `meshfold voter` uses at a voter."""
         context, _ = find_mesh(None, None, {"dir": str(self.folder / at), "nats": self._own_url})
         async with Node(

@@ -73,7 +73,7 @@ async def note_terms(node: Node, stop: asyncio.Event) -> None:
             with contextlib.suppress(OSError):
                 _append(f"{node.name}.terms", f"{term} {time.monotonic()}")
                 noted = term
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.05)
 
 
 async def produce(node: Node, stop: asyncio.Event) -> None:
