@@ -45,6 +45,8 @@ COMMAND_WAIT_S: Final = 20.0
 #: on queries that were given up.
 KEYS_ASK_S: Final = 1.0
 KEYS_ASK_S_MAX: Final = 16.0
+#: The same for a refresh. All nodes refresh at once when the voters change.
+REFRESH_ASK_S: Final = 2.5
 #: Seconds that one of several voters waits for a majority.
 VOTERS_WAIT_S: Final = 300.0
 #: Seconds after which a starting node that no voter answers goes on with its saved keys, if the grace period allows that.
@@ -186,7 +188,7 @@ class Credentials:
             timeout_s=wait_s,
         )
 
-    async def _ask_keys(self, ask_s: float = KEYS_ASK_S) -> dict[str, Any]:
+    async def _ask_keys(self, ask_s: float) -> dict[str, Any]:
         nonce = os.urandom(16).hex()
         args: dict[str, Any] = {
             "grants": [grant.raw.hex() for grant in self._runtime.grants.values()],
@@ -302,7 +304,7 @@ class Credentials:
         had_grants, self._incomplete = bool(runtime.grants), False
         again_s, self._again_s = min(max(2 * self._again_s, AGAIN_S), RETRY_S), 0.0
         try:
-            changed = await self._install(await self._ask_keys())
+            changed = await self._install(await self._ask_keys(min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX)))
             if changed or renew_login:
                 await self._log_in()
             if runtime.grants:

@@ -158,11 +158,7 @@ class VoterClient:
                     query = loop.create_task(self._ask_one(voter, command, args, timeout_s, prove))
                     pending[query] = voter
                 elif over and not pending:
-                    raise NoQuorum(
-                        f"no majority of the voters {', '.join(one.name for one in order)} answers `{command}`{why}",
-                        fix="start the voters that are away",
-                        group=GROUP,
-                    )
+                    raise _no_majority(order, command, why)
                 for query in await _first_done(pending, None if refusal else pause_s):
                     voter = pending.pop(query)
                     answered.add(voter.tag)
@@ -188,10 +184,18 @@ class VoterClient:
                     order = self._order()
                     queue = [one for one in order if one not in pending.values()]
                     # Otherwise busy voters would spend their time on queries that have timed out.
-                    round_pause_s = min(PAUSE_GROWTH * round_pause_s, PAUSE_S_MAX)
+                    round_pause_s = min((2 if pending else PAUSE_GROWTH) * round_pause_s, PAUSE_S_MAX)
                     timeout_s = min(2 * timeout_s, timeout_s_max)
         finally:
             await end_jobs(pending)
+
+
+def _no_majority(voters: Iterable[Identity], command: str, why: str) -> NoQuorum:
+    return NoQuorum(
+        f"no majority of the voters {', '.join(one.name for one in voters)} answers `{command}` in time{why}",
+        fix="start the voters that are away; if they are only slow, they may still do what was asked",
+        group=GROUP,
+    )
 
 
 async def _first_done(

@@ -61,6 +61,7 @@ class Control:
         self._raft: RaftTransport | None = None
         responder.answers("group_leader", self.group_leader)
         responder.answers("group_step_down", self.group_step_down)
+        responder.answers("raft_channel", self.raft_channel)
 
     @classmethod
     async def open(
@@ -87,7 +88,7 @@ class Control:
             )
             await policy_store.restore()
             return cls(runtime, authority, responder, log, policy_store)
-        raft = RaftTransport(GROUP, runtime)
+        raft = RaftTransport(GROUP, runtime, requester)
         group = await asyncio.to_thread(open_group, runtime, raft)
         folder = group_folder(state_dir, runtime.identity)
         path = folder / "keys"
@@ -135,6 +136,11 @@ class Control:
         with contextlib.suppress(NotLeader, NoQuorum):
             return [self.status(), *await self._elections.groups()]
         return [self.status()]
+
+    async def raft_channel(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""
+        self._runtime.require_voter(sender)
+        return {}
 
     async def group_leader(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `group_leader`: who leads the control log, or an election.

@@ -4,7 +4,7 @@ Each message is sealed to one voter and bound to its subject. So the voters shar
 log does, or be replaced when a voter leaves.
 
 Invariants: only frames of voters are opened; messages may be lost, repeated and late, so the queue is bounded and drops the
-oldest; every lost or refused message is counted with its reason. The age of a message is not checked, because Raft's terms and
+oldest; every lost or refused message is counted with its reason. The age of a box is not checked, because Raft's terms and
 indexes show it; each frame is accepted once.
 """
 
@@ -19,9 +19,12 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.sealed_messages import Introduced, open_message
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.raft_channels import RaftChannels
 from meshfold.security import Identity
+from meshfold.security.channel import REQUEST
 from meshfold.security.frame import Header
 
 __all__ = ("RaftTransport", "raft_id")
@@ -30,6 +33,8 @@ __all__ = ("RaftTransport", "raft_id")
 WAITING_MAX: Final = 256
 #: After this time without a message of the leader, the server is asked whether it is still connected. Heartbeats come every 50 ms.
 PROBE_S: Final = 0.075
+#: The answer to a message on an unknown channel, usually after a restart.
+NO_CHANNEL: Final = b"\0no channel"
 
 
 def raft_id(tag: bytes) -> int:
@@ -45,7 +50,8 @@ class _Outgoing(NamedTuple):
 class RaftTransport:
     """The transport of one voter. Implements `meshfold.consensus.Wire`."""
 
-    def __init__(self, group: str, runtime: Runtime) -> None:
+    def __init__(self, group: str, runtime: Runtime, requester: Requester) -> None:
+        self._channels = RaftChannels(runtime, requester)
         self._runtime = runtime
         self._group = group
         #: when the leader was last heard, by the clock of the event loop
@@ -119,7 +125,7 @@ class RaftTransport:
                 voter = message.to
                 subject = runtime.subjects.raft(self._group, voter.tag)
                 try:
-                    frame = seal_message(runtime, FrameKind.CONSENSUS, voter, message.data, subject)
+                    frame = self._channels.seal(voter, message.data, subject)
                     await runtime.transport.publish(subject, frame)
                     self.sent += 1
                 except TransportClosed:
@@ -132,31 +138,48 @@ class RaftTransport:
         if log is None or (message.reply and not message.data):
             return
         try:
-            sender = self._sender_of(message.data)
-            opened = open_message(self._runtime, message.data, message.subject)
-            if raft_id(opened.sender.tag) != sender:
-                raise FrameRejected("member", "a frame behind the identity of another")
+            voter = self._sender_of(message.data)
+            body = self._open(voter, message)
         except FrameRejected as error:
             refusals.reject(error.reason, message.subject)
             return
-        refused = log.receive(opened.body, sender)
-        if sender == log.leader:
-            self._heard_s = self._runtime.loop.time()
-        if refused is not None:
-            refusals.reject(refused, message.subject)
+        if body is None:
+            self.lost["unknown_channel"] += 1
+            # In a box, because the other voter may not know our channel either.
+            self._channels.forget(voter)
+            self.send(raft_id(voter.tag), NO_CHANNEL)
+        elif body == NO_CHANNEL:
+            self._channels.forget(voter)
+        else:
+            refused = log.receive(body, raft_id(voter.tag))
+            if raft_id(voter.tag) == log.leader:
+                self._heard_s = self._runtime.loop.time()
+            if refused is not None:
+                refusals.reject(refused, message.subject)
 
-    def _sender_of(self, data: bytes) -> int:
-        """The number of the voter that the frame names as its sender. Frames of others are refused before the signature check.
+    def _open(self, voter: Identity, message: Message) -> bytes | None:
+        if message.data.startswith(REQUEST):
+            return self._channels.open(voter, message)
+        opened = open_message(self._runtime, message.data, message.subject)
+        if opened.sender.tag != voter.tag:
+            raise FrameRejected("member", "a frame behind the identity of another")
+        self._channels.forget(voter, unless=opened.header.incarnation)
+        return opened.body
+
+    def _sender_of(self, data: bytes) -> Identity:
+        """The voter that a message names as its sender. Those of others are refused before they are opened.
 
         :raises FrameRejected: with reason `kind` or `member`, or as `Header.parse`
         """
-        header = Header.parse(Introduced.parse(data).sealed)
-        if header.kind is not FrameKind.CONSENSUS:
+        if data.startswith(REQUEST):
+            tag = data[16:24]
+        elif (header := Header.parse(Introduced.parse(data).sealed)).kind is FrameKind.CONSENSUS:
+            tag = header.sender_tag
+        else:
             raise FrameRejected("kind", header.kind.name)
-        number = raft_id(header.sender_tag)
-        if self._peer(number) is None:
-            raise FrameRejected("member", f"{header.sender_tag.hex()} is not another voter")
-        return number
+        if (voter := self._peer(raft_id(tag))) is None:
+            raise FrameRejected("member", f"{tag.hex()} is not another voter")
+        return voter
 
     async def close(self) -> None:
         """Stop receiving and sending. Waiting messages are lost. Idempotent."""
@@ -164,3 +187,4 @@ class RaftTransport:
             await self._subscription.close()
             self._subscription = None
         await end_jobs(self._jobs)
+        await self._channels.close()

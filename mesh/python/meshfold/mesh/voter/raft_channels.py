@@ -1,0 +1,82 @@
+"""Seals Raft messages on the secure channels between voters, which needs no signature and no key exchange.
+
+A voter uses a channel after its peer has answered the query `raft_channel`. Until then, and with a version that does not know this
+query, messages go in boxes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.core.model.registry import FrameKind
+from meshfold.core.ports import Message
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.sealed_messages import seal_message
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
+from meshfold.security.channel import Channel
+from meshfold.security.channel_table import ROTATE_MS
+
+__all__ = ("RaftChannels",)
+
+#: Timeout of the query, and the pause before the next one to the same voter, in seconds.
+ASK_S: Final = 5.0
+PAUSE_S: Final = 1.0
+
+
+class RaftChannels:
+    """The channels on which one voter sends and receives Raft messages."""
+
+    def __init__(self, runtime: Runtime, requester: Requester) -> None:
+        self._runtime = runtime
+        self._requester = requester
+        #: the channel to each voter that has agreed, by tag
+        self._agreed: dict[bytes, Channel] = {}
+        self._asking: set[bytes] = set()
+        self._jobs = BackgroundTasks()
+
+    def seal(self, voter: Identity, data: bytes, subject: str) -> bytes:
+        """Seal a message: on a channel if there is one, else in a box."""
+        now_ms = self._runtime.clock.mono_ms()
+        if (channel := self._agreed.get(voter.tag)) is not None and now_ms - channel.begun_ms < ROTATE_MS:
+            return channel.seal_request(FrameKind.CONSENSUS, data, subject, now_ms)
+        if voter.tag not in self._asking:
+            self._asking.add(voter.tag)
+            self._jobs.start(self._agree(voter))
+        return seal_message(self._runtime, FrameKind.CONSENSUS, voter, data, subject)
+
+    async def _agree(self, voter: Identity) -> None:
+        runtime = self._runtime
+        with contextlib.suppress(MeshfoldError):
+            await self._requester.ask(voter, "raft_channel", {}, ASK_S, as_voter=True)
+            if (channel := runtime.channels.to(voter.tag, runtime.clock.mono_ms())) is not None:
+                self._agreed[voter.tag] = channel
+        self._agreed = {tag: one for tag, one in self._agreed.items() if tag in runtime.known_voters.replicas}
+        await asyncio.sleep(PAUSE_S)
+        self._asking.discard(voter.tag)
+
+    def open(self, voter: Identity, message: Message) -> bytes | None:
+        """Open a message that a voter sent on a channel. Return None if that channel is not known here.
+
+        :raises FrameRejected: as `Channel.open_request`, or if the channel is not that of the running voter
+        """
+        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        if (channel := runtime.channels.of(message.data)) is None:
+            return None
+        if channel.peer != voter.tag:
+            raise FrameRejected("member", "a message on the channel of another node")
+        runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
+        return channel.open_request(FrameKind.CONSENSUS, message.data, message.subject, now_ms)
+
+    def forget(self, voter: Identity, *, unless: bytes | None = None) -> None:
+        """Stop using the channel to a voter, unless it is one to this incarnation."""
+        if (channel := self._agreed.get(voter.tag)) is not None and channel.incarnation != unless:
+            del self._agreed[voter.tag]
+
+    async def close(self) -> None:
+        """Cancel the queries."""
+        await self._jobs.close()
