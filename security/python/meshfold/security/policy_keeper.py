@@ -59,10 +59,11 @@ class PolicyKeeper:
         self.record = record
         self._learned.append((record.policy_epoch, now_ms))
 
-    def take(self, raw: bytes, now_ms: int, *, fresh: bool = False) -> bool:
+    def take(self, raw: bytes, now_ms: int, *, fresh: bool = False, confirms: bool = True) -> bool:
         """Verify a record and apply it if it is newer. Returns whether it replaced the current one.
 
         :param fresh: whether the record answers a nonce of this node, so that a jump is allowed
+        :param confirms: whether the record comes from a voter, so that the grace period begins again
         :raises FrameRejected: with reason `policy` if the record is older or jumps too far; otherwise as `PolicyRecord.parse` and
             `PolicyRecord.verify`
         """
@@ -80,7 +81,8 @@ class PolicyKeeper:
                 f"policy epoch {record.policy_epoch} is too far above the current epoch {self.record.policy_epoch}",
                 jump=True,
             )
-        self._heard_ms = now_ms
+        if confirms:
+            self._heard_ms = now_ms
         if record.rank == self.record.rank and record.head() == self.record.head():
             if not self._learned:
                 self._learned.append((record.policy_epoch, now_ms))

@@ -31,6 +31,7 @@ from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.heartbeats import Heartbeats
+from meshfold.mesh.node.key_relay import KeyRelay
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.span_attributes import span_attributes
 from meshfold.mesh.node.voter_watch import VoterWatch
@@ -92,8 +93,10 @@ class Session:
         )
         self._voter_role = VoterRole(runtime, responder, policy_sync.voter_list, voter)
         policy_sync.on_policy(lambda record: bridges.wake())
+        policy_sync.on_keys = bridges.wake
 
         contacts = self.contacts = Contacts(runtime, bridges)
+        self._key_relay = KeyRelay(runtime, requester, responder, voters, policy_sync, contacts)
         self.heartbeats = Heartbeats(runtime, responder, bridges, contacts, voter)
         receiver = self.heartbeat_receiver = HeartbeatReceiver(runtime, bridges, clock_check, self.heartbeats)
         discovery = self.discovery = Discovery(
@@ -181,6 +184,7 @@ class Session:
         if not runtime.quiet:
             self.clock_check.start()
             self._voter_watch.start()
+            self._key_relay.start()
         await self._voter_role.start()
 
     def _is_persistent(self) -> bool:
@@ -224,6 +228,7 @@ class Session:
         await self.bridges.close(runtime.problems)
         await self.clock_check.close()
         await self._voter_watch.close()
+        await self._key_relay.close()
         await self.credentials.close()
         await self._voter_role.stop()
         await self.heartbeats.close()

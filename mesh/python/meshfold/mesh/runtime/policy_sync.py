@@ -52,6 +52,10 @@ class PolicySync:
         self.pending = PendingFrames()
         #: set when the voters should be asked for keys and policy; `Credentials` asks, and clears it
         self.refresh_needed = asyncio.Event()
+        #: set when keys are missing or the policy is late; `KeyRelay` clears it
+        self.keys_wanted = asyncio.Event()
+        #: called when a key packet has arrived
+        self.on_keys: Callable[[], None] = lambda: None
         self._listeners: list[Callable[[PolicyRecord], None]] = []
         self._requested_ms = 0
         self._wall_offset_ms = runtime.clock.now_ms() - runtime.clock.mono_ms()
@@ -162,6 +166,7 @@ class PolicySync:
         if own is None or own.rank != self._own_rank:
             self._own_rank = self._own_rank if own is None else own.rank
             self.saved_keys.keep(packet)
+            self.on_keys()
         self.pending.release()
 
     def _on_policy(self, message: Message) -> None:
@@ -183,14 +188,15 @@ class PolicySync:
             refusals.reject("epoch", message.subject)
             self.request_keys()
 
-    def take(self, raw: bytes, *, fresh: bool = False) -> None:
+    def take(self, raw: bytes, *, fresh: bool = False, confirms: bool = True) -> None:
         """Apply a policy record if it is newer than the one in force.
 
         :param fresh: whether it answers a query with a nonce of ours
+        :param confirms: whether it comes from a voter, so that the grace period begins again
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
         policy, was_stalled = self._runtime.policy, not self.may_send(GRACE_MS_MIN)
-        newer = policy.take(raw, self._runtime.clock.mono_ms(), fresh=fresh)
+        newer = policy.take(raw, self._runtime.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
         if newer:
             self._apply(policy.record)
@@ -268,6 +274,7 @@ class PolicySync:
         if now_ms - self._requested_ms >= REQUEST_KEYS_S * 1000:
             self._requested_ms = now_ms
             self.refresh_needed.set()
+            self.keys_wanted.set()
 
     def may_send(self, limit_ms: int | None = None) -> bool:
         """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""

@@ -27,6 +27,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "clock",
         "election_keep",
         "challenge",
+        "raft_channel",
         "log_watch",
         "durable_prove",
         "durable_generation",

@@ -75,6 +75,7 @@ class GrantHandlers:
         # Every voter answers `challenge`, because a proof of possession is made for one voter.
         responder.answers("challenge", self.challenge)
         handlers.answers("keys", self.keys)
+        handlers.answers("keys_of", self.keys_of)
         handlers.answers("grants", self.listing)
         handlers.answers("grant_show", self.show)
         handlers.answers("grant_issue", self.issue)
@@ -154,6 +155,25 @@ class GrantHandlers:
             "identity": sender.raw.hex(),
             "narrow": renewed.narrow,
             "voters": [(runtime.directory.lookup(one.tag) or one).raw.hex() for one in runtime.voters],
+        }
+
+    async def keys_of(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `keys_of`: the policy and the key packet of another member, which the sender passes on and cannot open.
+
+        :raises GrantDenied: if one of the two holds no valid grant
+        """
+        runtime = self._runtime
+        if not self._book.grants_of(sender.tag):
+            raise self._no_grant(sender, [], "")
+        member = runtime.directory.admit(bytes.fromhex(args["identity"]))
+        if args["wrap"]:
+            runtime.directory.take_wrap(member.tag, bytes.fromhex(args["wrap"]))
+        if not (valid := await self._valid_grants(member)) or member.tag in runtime.opener.starts.fenced:
+            raise self._no_grant(member, [], "")
+        return {
+            "packet": self._store.packet_for(runtime.directory.lookup(member.tag) or member, valid).hex(),
+            "policy": self._store.record.encode().hex(),
+            "voter_state": runtime.known_voters.state().encode().hex(),
         }
 
     def _no_grant(self, sender: Identity, grants: list[Grant], refused: str) -> GrantDenied | GrantRevoked:

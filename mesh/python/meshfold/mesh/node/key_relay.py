@@ -1,0 +1,118 @@
+"""A node that cannot reach the voters gets new keys through a contact that can.
+
+Otherwise the next key rotation would end the routes between the two. The contact needs no trust: the voters sign the policy, and
+seal the key packet to its recipient. It could pass on an old policy, so a relayed one does not extend the grace period.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from typing import Any, Final
+
+import msgspec
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import FrameRejected, MeshfoldError, NoQuorum
+from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.node.contacts import Contacts
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.runtime.policy_sync import POLICY_LATE_MS, PolicySync
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.subjects import GROUP
+from meshfold.security import Identity
+from meshfold.security.allowance import Allowance
+
+__all__ = ("KeyRelay",)
+
+#: Contacts that are asked in one attempt.
+ASKED_MAX: Final = 3
+#: Timeout of a query, and the pause between two attempts, in seconds.
+ASK_S: Final = 3.0
+PAUSE_S: Final = 1.0
+#: Queries that are passed on for one node: at once, and again each second.
+RELAYED_MAX: Final = 4
+RELAYED_PER_S: Final = 1
+
+
+class _Relayed(msgspec.Struct):
+    voter_state: str
+    policy: str
+    packet: str
+
+
+class KeyRelay:
+    """Asks the contacts of one node for its keys, and fetches theirs."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        responder: Responder,
+        voter_client: VoterClient,
+        policy_sync: PolicySync,
+        contacts: Contacts,
+    ) -> None:
+        self._runtime = runtime
+        self._requester = requester
+        self._voter_client = voter_client
+        self._policy_sync = policy_sync
+        self._contacts = contacts
+        self._relayed = Allowance(RELAYED_MAX, RELAYED_PER_S)
+        self._jobs: list[asyncio.Task[None]] = []
+        responder.answers("relay_keys", self.answer)
+
+    def start(self) -> None:
+        """Ask from now on, whenever keys or the policy are missing and a voter is not heard."""
+        self._jobs.append(self._runtime.loop.create_task(self._run()))
+
+    def _policy_is_late(self) -> bool:
+        age_ms = self._runtime.policy.age_ms(self._runtime.clock.mono_ms())
+        return age_ms is None or age_ms > POLICY_LATE_MS
+
+    async def _run(self) -> None:
+        runtime, wanted = self._runtime, self._policy_sync.keys_wanted
+        while True:
+            await wanted.wait()
+            wanted.clear()
+            voters = [one.tag for one in runtime.voters if not runtime.is_ours(one)]
+            heard = list(filter(runtime.directory.alive, voters))
+            if heard != voters or self._policy_is_late():
+                tags = [*self._contacts.tags(), *heard]
+                await asyncio.gather(*map(self._ask, random.sample(tags, min(len(tags), ASKED_MAX))))
+                await asyncio.sleep(PAUSE_S)
+
+    async def _ask(self, tag: bytes) -> None:
+        runtime = self._runtime
+        if (contact := runtime.directory.lookup(tag)) is None:
+            return
+        with contextlib.suppress(MeshfoldError):
+            args = {"wrap": runtime.wrap_record.hex()}
+            self._take(await self._requester.ask(contact, "relay_keys", args, ASK_S), contact)
+
+    def _take(self, answer: dict[str, Any], contact: Identity) -> None:
+        try:
+            relayed = msgspec.convert(answer, _Relayed)
+            self._runtime.known_voters.take(VoterState.decode(bytes.fromhex(relayed.voter_state)))
+            self._policy_sync.take(bytes.fromhex(relayed.policy), confirms=False)
+            self._policy_sync.install(bytes.fromhex(relayed.packet))
+        except (FrameRejected, ValueError, msgspec.ValidationError) as error:
+            reason = error.reason if isinstance(error, FrameRejected) else "format"
+            self._runtime.refusals.reject(reason, f"keys from {contact.name}")
+
+    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `relay_keys` with what the voters have for the sender. Raises as `VoterClient.ask_once`.
+
+        :raises FrameRejected: with reason `limit` if the sender asks too often
+        """
+        self._relayed.spend(sender.tag, 1, self._runtime.clock.mono_ns())
+        if self._policy_is_late():
+            raise NoQuorum(f"{self._runtime.name} does not hear the voters either", group=GROUP)
+        asked = {"identity": sender.raw.hex(), "wrap": str(args["wrap"])}
+        return await self._voter_client.ask_once("keys_of", asked, ASK_S)
+
+    async def close(self) -> None:
+        """Stop asking."""
+        await end_jobs(self._jobs)
