@@ -19,7 +19,9 @@ from meshfold.security import Capability, Grant, PolicyRecord, ReplayGuard, Star
 from meshfold.security.capability import check_pattern
 from meshfold.security.channel_table import ChannelTable, open_reset
 from meshfold.security.compress import SECTION_BYTES_MAX, unpack
+from meshfold.security.voter_list import VoterList
 from parties import CLUSTER, NOW_MS, SECRET, Mesh, channel_sides
+from voter_lists import VoterLists
 
 __all__ = ("TARGETS", "Target", "Violation")
 
@@ -196,6 +198,23 @@ def _zstd() -> Target:
     return Target("zstd guard", seeds, run)
 
 
+def _voter_list() -> Target:
+    lists = VoterLists()
+    # Only one of three voters has signed the proposal, so no input may put it in force.
+    seeds = (lists.signed(), lists.signed(lists.previous[0]), lists.rebuilt.encode())
+    in_force = {lists.proposal.head(): False, lists.rebuilt.head(): True}
+
+    def check(data: bytes) -> None:
+        found = VoterList.parse(data)
+        if found.encode() != data:
+            raise Violation("a voter list has two encodings")
+        found.verify(lists.trust)
+        if in_force.get(found.head()) != found.has_majority:
+            raise Violation("a voter list holds without its signatures")
+
+    return Target("voter list", seeds, lambda data: _refusal(lambda: check(data)))
+
+
 def _records() -> Target:
     mesh = Mesh()
     voter = mesh.voter
@@ -230,6 +249,7 @@ TARGETS: dict[str, Callable[[], Target]] = {
     "channel": _channel,
     "grant": _grant,
     "key-packet": _key_packet,
+    "voter-list": _voter_list,
     "pattern": _pattern,
     "zstd": _zstd,
     "records": _records,

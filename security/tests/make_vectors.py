@@ -35,6 +35,7 @@ from meshfold.security.grant import KeySigner
 from meshfold.security.join import JoinToken, new_body, seal_request
 from meshfold.security.seal import SIG_DOMAIN, signed_bytes
 from parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party, channel_sides
+from voter_lists import VoterLists
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
 Case = dict[str, Any]
@@ -491,6 +492,32 @@ def policy_cases() -> list[Case]:
     ]
 
 
+def voter_list_cases() -> list[Case]:
+    """VL1."""
+    lists = VoterLists()
+    (first, second, _), proposal = lists.previous, lists.proposal
+    raw, head = lists.signed(first, second), len(proposal.head())
+    holds = {"number": 7, "voters": [one.node_pub.hex() for one in proposal.identities], "in_force": True}
+    rows: list[tuple[str, bytes, Any]] = [
+        ("signed by a majority", raw, holds),
+        ("a proposal", lists.signed(), holds | {"in_force": False}),
+        ("one voter signs twice", lists.signed(first, first), holds | {"in_force": False}),
+        ("a rebuild", lists.rebuilt.encode(), holds | {"number": 8, "voters": [first.keys.node_pub.hex()]}),
+        ("magic", flip(raw, 0), "magic"),
+        ("version", changed(raw, 2, 2), "version"),
+        ("another mesh", flip(raw, 3), "cluster"),
+        ("another number", flip(raw, 26), "sig"),
+        ("nine previous voters", changed(raw, 35, 9), "limit"),
+        ("signature of the root", flip(raw, head), "sig"),
+        ("signature of a voter", flip(raw, -10), "sig"),
+        ("signed by a member", lists.signed(first, lists.mesh.edge), "member"),
+        ("no voters", replace(proposal, voters=()).encode(), "format"),
+        ("a voter twice", replace(proposal, voters=proposal.voters[:1] * 2).encode(), "format"),
+        ("cut", raw[:-1], "short"),
+    ]
+    return [case(*row, cluster=CLUSTER.hex(), root=lists.trust.identity_root.hex()) for row in rows]
+
+
 def start_cases() -> list[Case]:
     """Return start records."""
     mesh = Mesh()
@@ -625,6 +652,7 @@ MAKERS = {
     "identities": identity_cases,
     "key-packets": packet_cases,
     "policy": policy_cases,
+    "voter-lists": voter_list_cases,
     "starts": start_cases,
     "wraps": wrap_cases,
     "enrolment": enrolment_cases,

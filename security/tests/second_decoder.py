@@ -442,6 +442,36 @@ def raised(cursor: Cursor) -> list[Any]:
     return [path, list(vector), at, begun]
 
 
+def voter_list(case: dict[str, Any]) -> dict[str, Any]:
+    """Decode a voter list."""
+    raw = bytes.fromhex(case["input"])
+    cursor = Cursor(raw)
+
+    def entries() -> range:
+        count = cursor.take(1)[0]
+        need(count <= 8, "limit")
+        return range(count)
+
+    magic, version, cluster, number, _ = cursor.numbers(">2sB16sQQ")
+    need(magic == b"VL", "magic")
+    need(version == 1, "version")
+    previous = [cursor.take(32) for _ in entries()]
+    records = [cursor.take(cursor.numbers(">H")[0]) for _ in entries() for _ in range(2)]
+    by_root = cursor.take(64)
+    signatures = [(cursor.take(32), cursor.take(64)) for _ in entries()]
+    cursor.end()
+    voters = [record[35:67].hex() for record in records[::2]]
+    need(0 < len(voters) == len(set(voters)), "format")
+    need(cluster.hex() == case["cluster"], "cluster")
+    head = raw[: -65 - 96 * len(signatures)]
+    signed(bytes.fromhex(case["root"]), b"VL1 voters", head, by_root)
+    for pub, signature in signatures:
+        need(pub in previous, "member")
+        signed(pub, b"VL1 voters", head, signature)
+    in_force = not previous or 2 * len({pub for pub, _ in signatures}) > len(previous)
+    return {"number": number, "voters": voters, "in_force": in_force}
+
+
 def start(case: dict[str, Any]) -> dict[str, Any]:
     """Decode a start record."""
     raw = bytes.fromhex(case["input"])
@@ -543,6 +573,7 @@ DECODERS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "identities": identity,
     "key-packets": key_packet,
     "policy": policy,
+    "voter-lists": voter_list,
     "starts": start,
     "wraps": wrap,
     "enrolment": enrolment,

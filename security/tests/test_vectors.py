@@ -27,7 +27,9 @@ from meshfold.security import (
 )
 from meshfold.security.channel_table import open_reset
 from meshfold.security.epochs import DEPTH, Epochs
+from meshfold.security.issuer import Trust
 from meshfold.security.join import JoinToken, open_request
+from meshfold.security.voter_list import VoterList
 from parties import CLUSTER, NOW_MS, StillClock, channel_sides
 from second_decoder import DECODERS, Refused
 
@@ -150,6 +152,14 @@ def our_policy(case: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def our_voter_list(case: dict[str, Any]) -> dict[str, Any]:
+    """VL1."""
+    found = VoterList.parse(bytes.fromhex(case["input"]))
+    found.verify(Trust(bytes.fromhex(case["cluster"]), bytes.fromhex(case["root"]), b"", ()))
+    voters = [one.node_pub.hex() for one in found.identities]
+    return {"number": found.number, "voters": voters, "in_force": found.has_majority}
+
+
 def our_start(case: dict[str, Any]) -> dict[str, Any]:
     """SR1."""
     one = StartRecord.parse(bytes.fromhex(case["input"]), cluster=bytes.fromhex(case["cluster"]))
@@ -209,6 +219,7 @@ OURS: dict[str, Callable[[dict[str, Any]], dict[str, Any]]] = {
     "identities": our_identity,
     "key-packets": our_packet,
     "policy": our_policy,
+    "voter-lists": our_voter_list,
     "starts": our_start,
     "wraps": our_wrap,
     "enrolment": our_enrolment,
