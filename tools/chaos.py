@@ -3,7 +3,7 @@
     tools/chaos.py --minutes 5           kill, pause and disconnect voters, nodes and servers; fill and lose their disks
     tools/chaos.py --workload durable    the same for durable routes; also wipe the store, rotate keys and revoke the producer
     tools/chaos.py growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
-    tools/chaos.py failover --rounds 20  kill the leader, and measure until the mesh works again
+    tools/chaos.py failover --rounds 20  kill a voter, and measure until the mesh works again
 
 It prints a JSON document. The exit code is 1 if a check failed; the folder with the logs is kept then. The seed repeats the
 choices, but not the timing. `chaos_workloads.py` has the load and its checks.
@@ -32,9 +32,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos_durable import Durable
-from chaos_mesh import ChaosMesh, until
+from chaos_mesh import ChaosMesh, ask_voters, until
 from chaos_workloads import WORKLOADS, Workload
+from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
+from meshfold.security import Capability
 
 ALL_WORKLOADS: Final = WORKLOADS | {"durable": Durable}
 #: How long a fault lasts, in seconds. One in ten is long enough for connections and members to time out.
@@ -242,29 +244,40 @@ async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds:
 
 
 async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]:
-    """Kill the leader. Return the ms until another leads, and until a write, a key rotation and a join have succeeded.
-
-    A join issues an identity, a grant and a login.
-    """
+    """Kill the leader and a follower in turn. Return the ms until a join, a grant, a key rotation and a login have succeeded."""
     times: dict[str, list[float]] = defaultdict(list)
 
     async def measure(what: str, began_s: float, work: Awaitable[object]) -> None:
         await work
         times[what].append(time.monotonic() - began_s)
 
+    async def log_in() -> None:
+        credentials, runtime = driver.session.credentials, driver.session.runtime
+        login = (path := mesh.folder / "driver" / "login.jwt").read_text()
+        credentials.renew_login_soon()
+        await runtime.login_current.wait()
+        await until(lambda: path.read_text() != login, "the driver has a new login")
+
     for number in range(rounds):
-        await asyncio.sleep(2.0)
+        await asyncio.sleep(1.0)
         await driver.control_log.put("app/driver/x", b"")
-        (term, _, leader), began_s = mesh.terms()[-1], time.monotonic()
-        mesh.kill(leader)
+        leader = mesh.leader()
+        follower, survivor = (one for one in mesh.voters if one != leader)
+        role, victim = ("follower", follower) if number % 2 else ("leader", leader)
+        began_s = time.monotonic()
+        mesh.kill(victim)
+        works: dict[str, Awaitable[object]] = {
+            "join": mesh.enrol(f"n{number}", at=survivor),
+            "grant": mesh.grant(
+                driver, "driver", Capability(Action.DEBUG_READ, f"read.logical.n{number}.>"), at=survivor
+            ),
+            "rotation": ask_voters(driver, "key_rotate", route=">"),
+            "login": log_in(),
+        }
         await asyncio.gather(
-            measure("write", began_s, driver.control_log.put("app/driver/x", b"")),
-            measure("rotation", began_s, driver.session.voter_client.ask("key_rotate", {"route": ">"}, 5.0)),
-            measure("join", began_s, mesh.enrol(f"n{number}", at=min(set(mesh.voters) - {leader}))),
+            *(measure(f"{what} without the {role}", began_s, work) for what, work in works.items())
         )
-        await until(lambda term=term: mesh.terms()[-1][0] > term, "another voter leads")  # type: ignore[misc]  # the default binds the term
-        times["leader"].append(next(at_s for later, at_s, _ in mesh.terms() if later > term) - began_s)
-        await mesh.start(leader)
+        await mesh.start(victim)
     return {what: _summary(all_s) for what, all_s in times.items()}
 
 

@@ -14,14 +14,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from chaos_mesh import WAIT_S, until
+from chaos_mesh import WAIT_S, ask_voters, until
 from chaos_workloads import EVENTS_PER_S, Workload
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder
-from meshfold.security import AT_ONCE, Capability, Grant
+from meshfold.security import Capability
 from meshfold.security.caveat import Caveat, CaveatKind
 
 if TYPE_CHECKING:
@@ -115,25 +114,11 @@ class Durable(Workload):
         for name in self.killable:
             await self.mesh.add_node(name, f"chaos_durable:{name}")
         for name in ("relay", "driver"):
-            await self._grant(name, REPLAY)
-        self._owning = await self._grant("source", Capability(Action.OWN, NUMBERS.address))
+            await self.mesh.grant(self.driver, name, REPLAY)
+        self._owning = await self.mesh.grant(self.driver, "source", Capability(Action.OWN, NUMBERS.address))
         self._received = _read(self.driver)
         (self.mesh.folder / "store").touch()
         await until(lambda: self._received[1], "the relay works")
-
-    async def _ask(self, command: str, **args: Any) -> None:
-        await self.driver.session.voter_client.ask(command, args, 10.0)
-
-    async def _grant(self, name: str, capability: Capability) -> Grant:
-        grant = AuthorityFolder.open(self.mesh.folder / self.mesh.voters[0] / "authority").issuer.issue_grant(
-            MemberFolder.open(self.mesh.folder / name).enrolment().identity.node_pub,
-            (capability,),
-            not_before_ms=AT_ONCE,
-            not_after_ms=int(time.time() + 86_400) * 1000,
-            policy_epoch=self.driver.session.runtime.policy_epoch,
-        )
-        await self._ask("grant_issue", grant=grant.raw.hex())
-        return grant
 
     def faults(self, faults: Faults) -> list[Callable[[], Awaitable[object]]]:
         """Faults of the stores, of keys and of grants."""
@@ -150,13 +135,13 @@ class Durable(Workload):
         return {"relayed events": len(self._received[1])}
 
     async def _rotate(self, faults: Faults) -> None:
-        await self._ask("key_rotate", route=">")
+        await ask_voters(self.driver, "key_rotate", route=">")
         await faults.lasts("key rotation")
 
     async def _revoke(self, faults: Faults) -> None:
-        await self._ask("grant_revoke", id=self._owning.hash.hex())
+        await ask_voters(self.driver, "grant_revoke", id=self._owning.hash.hex())
         await faults.lasts("revocation", "source")
-        self._owning = await self._grant("source", Capability(Action.OWN, NUMBERS.address))
+        self._owning = await self.mesh.grant(self.driver, "source", Capability(Action.OWN, NUMBERS.address))
 
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
         """Stop publishing, and compare. The new reader begins after the source was revoked and killed."""
@@ -166,8 +151,8 @@ class Durable(Workload):
         acknowledged = {(run << RUN_SHIFT) + number for run, count in runs.items() for number in range(count)}
         figures = {"driver": await self._compare(self.driver, acknowledged, self._received)}
         await self.mesh.enrol("auditor")
-        await self._grant("auditor", REPLAY)
-        await self._ask("grant_revoke", id=self._owning.hash.hex())
+        await self.mesh.grant(self.driver, "auditor", REPLAY)
+        await ask_voters(self.driver, "grant_revoke", id=self._owning.hash.hex())
         self.mesh.kill("source")
         async with self.mesh.node("auditor") as auditor:
             figures["auditor"] = await self._compare(auditor, acknowledged, _read(auditor))
@@ -185,12 +170,12 @@ class Durable(Workload):
     async def _compare(
         self, node: Node, acknowledged: set[int], received: tuple[list[int], list[int]]
     ) -> dict[str, int]:
-        end = time.monotonic() + WAIT_S / 2
+        end = time.monotonic() + WAIT_S
         while min(map(len, received)) < len(acknowledged) or tally(acknowledged, *received)["lost"]:
             if time.monotonic() > end:
                 break
             await asyncio.sleep(1.0)
-        rows = (await node.query("flow", node=node.name))["routes"]
+        rows = (await node.query("flow", node=node.name, timeout=WAIT_S))["routes"]
         return tally(acknowledged, *received) | {
             "unexplained": sum(abs(row["unexplained"]) for row in rows),
             "dropped": sum(sum(row["dropped"].values()) for row in rows),

@@ -9,23 +9,24 @@ import os
 import sys
 import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Final
 
 from chaos_network import Network
-from meshfold.core.errors import ConfigError
+from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
 from meshfold.mesh.cli import main
 from meshfold.mesh.config.find_mesh import find_mesh
-from meshfold.mesh.enrolment import AuthorityFolder, RootLock, capabilities_for
+from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
 from meshfold.mesh.enrolment.init_mesh import init_mesh
 from meshfold.mesh.enrolment.invites import Invites
 from meshfold.mesh.enrolment.join_client import join
 from meshfold.mesh.enrolment.local_enrolment import operator_of
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.voter.voter_admin import VoterAdmin
+from meshfold.security import AT_ONCE, Capability, Grant
 
 #: How long anything may take before the run fails.
 WAIT_S: Final = 180.0
@@ -46,6 +47,24 @@ async def until(condition: Callable[[], object], what: str) -> None:
         if time.monotonic() > end:
             raise TimeoutError(f"waited {WAIT_S:.0f} s until {what}")
         await asyncio.sleep(0.05)
+
+
+async def _retry(attempt: Callable[[], Awaitable[object]]) -> None:
+    """Repeat a command, as an operator would, while a node that it needs is down or slow."""
+    end = time.monotonic() + 2 * WAIT_S
+    while True:
+        try:
+            await attempt()
+            return
+        except MeshfoldError as error:
+            if not (isinstance(error, TRANSIENT) or "respond" in error.what) or time.monotonic() > end:
+                raise
+            await asyncio.sleep(1.0)
+
+
+async def ask_voters(driver: Node, command: str, **args: str) -> None:
+    """Send a command to the voters until they have done it."""
+    await _retry(lambda: driver.session.voter_client.ask(command, args, 10.0))
 
 
 def _end_with_parent() -> None:
@@ -179,28 +198,28 @@ class ChaosMesh:
         return servers + [name for name, process in self.processes.items() if not process.is_alive()]
 
     async def change_voters(self, at: str, change: Callable[[VoterAdmin], Awaitable[None]]) -> None:
-        """Make a change at a voter. It is repeated, as an operator would, while a node that it needs is down or slow."""
-        end = time.monotonic() + 2 * WAIT_S
-        while True:
-            try:
-                async with self._admin(at) as admin:
-                    return await change(admin)
-            except (ConfigError, *TRANSIENT) as error:
-                if (isinstance(error, ConfigError) and "respond" not in error.what) or time.monotonic() > end:
-                    raise
-                await asyncio.sleep(1.0)
-
-    @contextlib.asynccontextmanager
-    async def _admin(self, at: str) -> AsyncGenerator[VoterAdmin]:
-        """What `meshfold voter` uses at a voter."""
+        """Make a change as `meshfold voter` does at a voter."""
         context, _ = find_mesh(None, None, {"dir": str(self.folder / at), "nats": self._own_url})
-        async with Node(
-            operator_of(self._authority(at).issuer.certificate.identity_pub), context, quiet=True
-        ) as node:
-            session = node.session
-            yield VoterAdmin(
-                session.runtime, session.requester, session.voter_client, self._root, wait_s=WAIT_S
-            )
+        operator = operator_of(self._authority(at).issuer.certificate.identity_pub)
+
+        async def attempt() -> None:
+            async with Node(operator, context, quiet=True) as node:
+                parts = node.session.runtime, node.session.requester, node.session.voter_client
+                await change(VoterAdmin(*parts, self._root, wait_s=WAIT_S))
+
+        await _retry(attempt)
+
+    async def grant(self, driver: Node, name: str, capability: Capability, *, at: str | None = None) -> Grant:
+        """Issue a grant with the issuer of a voter."""
+        grant = self._authority(at or self.voters[0]).issuer.issue_grant(
+            MemberFolder.open(self.folder / name).enrolment().identity.node_pub,
+            (capability,),
+            not_before_ms=AT_ONCE,
+            not_after_ms=int(time.time() + 86_400) * 1000,
+            policy_epoch=driver.session.runtime.policy_epoch,
+        )
+        await ask_voters(driver, "grant_issue", grant=grant.raw.hex())
+        return grant
 
     def terms(self) -> list[tuple[int, float, str]]:
         """(term, time of the monotonic clock, voter) for each time that a voter found itself leading, by term."""
