@@ -107,3 +107,21 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
         asked = {"incarnation": edge.incarnation, "after": {f"d {LEVEL.address}": 0}, "first": 0}
         answer = await hub.session.requester.ask(edge.session.runtime.identity, "frames", asked, WAIT_S)
         assert answer["frames"] == {}
+
+
+async def test_a_node_that_stops_while_it_connects_again_sends_its_last_events_and_counters(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.bridge.resumption.CLOSE_S", WAIT_S)
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            await edge.share(LEVEL).ready(WAIT_S)
+            bridge = await hub.read(LEVEL).ready(WAIT_S)
+            edge.graph.publish(LEVEL, 1)
+            await until(lambda: bridge.counters["delivered"] == 1)
+            await until(lambda: edge.session.runtime.directory.users("d", LEVEL.address))
+            # As after a network has healed: the connection has ended, and the node does not know yet.
+            edge.transport._connection.client._abort()
+            edge.graph.publish(LEVEL, 2)
+        await until(lambda: any(member.left for member in hub.session.runtime.directory.members()))
+        await until(lambda: bridge.counters["delivered"] == 2)

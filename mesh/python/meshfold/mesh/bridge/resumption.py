@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from typing import Any, Final
 
 import msgspec
@@ -31,6 +32,10 @@ HOLD_S: Final = 5.0
 #: Timeout of one query, and the pause before the next one, in seconds.
 ASK_S: Final = 2.0
 PAUSE_S: Final = 0.1
+#: Seconds that a stopping node with readers waits for its connection.
+CLOSE_S: Final = 3.0
+
+_log = logging.getLogger("meshfold.mesh")
 
 #: The last event of each route at one reader, by `FORM ADDRESS`.
 _Positions = dict[str, int]
@@ -79,11 +84,12 @@ class Resumption:
         if self._job is not None:
             self._job.cancel()
             self._job = None
-        directory = self._runtime.directory
         for address, bridge in self._bridges.outgoing.items():
             bridge.hold()
-            readers = (tag for form in "dm" for tag in directory.users(form, address, KEPT_MS / 1000))
-            self._held.setdefault(bridge, set()).update(readers)
+            self._held.setdefault(bridge, set()).update(self._readers(address))
+
+    def _readers(self, address: str) -> list[bytes]:
+        return [tag for form in "dm" for tag in self._runtime.directory.users(form, address, KEPT_MS / 1000)]
 
     async def _resume(self) -> None:
         sent = self._bridges.sent.by_subject(self._runtime.clock.now_ms())
@@ -121,7 +127,27 @@ class Resumption:
         with contextlib.suppress(TransportClosed):
             bridge.resume(missing)
 
+    async def _confirm_connection(self) -> None:
+        """Return when the server has answered, and the resumption has begun if one is needed."""
+        transport, timeout_s = self._runtime.transport, 5 * PAUSE_S
+        while True:
+            if transport.connected:
+                with contextlib.suppress(TransportTimeout):
+                    await transport.barrier(timeout_s)
+                    if not self._held or self._job is not None:
+                        return
+                timeout_s *= 2
+            await asyncio.sleep(PAUSE_S)
+
     async def close(self) -> None:
-        """Wait for a resumption that is under way, so that the last events reach the readers."""
+        """Wait for the connection and for the resumption, so that the last events and counters reach the readers.
+
+        A connection may have ended without this node knowing yet, so it is tested first.
+        """
+        if any(self._held.values()) or any(map(self._readers, self._bridges.outgoing)):
+            try:
+                await asyncio.wait_for(self._confirm_connection(), CLOSE_S)
+            except (TimeoutError, TransportClosed):
+                _log.warning("%s stops without a server, so its last events may be lost", self._runtime.name)
         if self._job is not None:
             await asyncio.wait((self._job,))
