@@ -9,8 +9,9 @@ from typing import Any, cast
 
 import pytest
 from meshfold.core.errors import GrantDenied, MeshfoldError, NoQuorum, NotLeader
+from meshfold.mesh import records
 from meshfold.mesh.rpc import voter_client as asking
-from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.requester import Requester, _remote_error
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.runtime import Runtime
@@ -106,3 +107,21 @@ async def test_voters_without_a_leader_are_asked_until_the_time_is_over(
     with pytest.raises(NoQuorum, match="no majority of the voters hub-0, hub-1, hub-2"):
         await voters.ask("log_submit", {}, WAIT_S)
     assert asked == [0, 1, 2]
+
+
+async def test_one_follower_is_asked_while_it_says_that_the_slow_voter_leads() -> None:
+    polled = asyncio.Semaphore(0)
+
+    async def slowly() -> dict[str, Any]:
+        for _ in range(4):
+            await polled.acquire()
+        return await leads()
+
+    async def follows() -> dict[str, Any]:
+        if asked[-1] == 1:
+            polled.release()
+        raise _remote_error(records.Answer.refusing(NotLeader("not here", group="control", leader="hub-0")))
+
+    voters, asked = three(slowly, follows, follows)
+    assert await voters.ask("log_submit", {}, WAIT_S) == {"index": 7}
+    assert asked.count(2) < asked.count(1) - 1

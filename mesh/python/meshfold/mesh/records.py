@@ -137,7 +137,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
 
 
 class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """The answer to a request: a document, or the code and text of an error, and the reason of a rejection.
+    """The answer to a request: a document, or the code and text of an error, and the reason of a rejection or who leads instead.
 
     With a `nonce` the request was not executed, and has to be sent again with it.
     """
@@ -157,7 +157,7 @@ class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defau
         """The answer for an error."""
         if isinstance(error, FrameRejected):
             return cls(error=error.code, message=error.detail, reason=error.reason)
-        return cls(error=error.code, message=str(error))
+        return cls(error=error.code, message=str(error), reason=str(error.fields.get("leader") or ""))
 
 
 def encode(record: msgspec.Struct) -> bytes:

@@ -38,11 +38,19 @@ class MeshElectorate:
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
+        self._campaign_s = ASK_S
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
         """Ask for the lease once."""
         asked = {"name": name, "claim": claim, "lease_s": lease_s}
-        answer = await self._voters.ask_once("election_campaign", asked, ASK_S)
+        try:
+            answer = await self._voters.ask_once("election_campaign", asked, self._campaign_s)
+        except TransportTimeout as error:
+            if not error.fields.get("no_responders"):
+                # The voters may be slow. An answer that takes as long as the lease would be of no use.
+                self._campaign_s = max(ASK_S, min(2 * self._campaign_s, lease_s / 2))
+            raise
+        self._campaign_s = max(ASK_S, self._campaign_s / 2)
         if "token" not in answer:
             return Busy(str(answer["leader"]), int(answer["retry_ms"]))
         timing = LeaseTiming(answer["lease_ms"], answer["keep_alive_ms"], answer["election_ms"])

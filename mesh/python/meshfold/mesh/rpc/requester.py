@@ -203,6 +203,8 @@ def answer_subject(request: Header) -> str:
 def _remote_error(answer: Answer) -> MeshfoldError:
     """The error of an answer as its own class, so that callers can catch it like a local one."""
     code, message = answer.error, answer.message
+    if code == errors.NotLeader.code:
+        return errors.NotLeader(message, leader=answer.reason or None)
     for name in errors.__all__:
         kind = getattr(errors, name)
         if kind.code == code and kind is not errors.FrameRejected:

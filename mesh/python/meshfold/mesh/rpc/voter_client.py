@@ -33,6 +33,8 @@ SILENT_S: Final = 0.2
 PAUSE_S: Final = 0.04
 PAUSE_S_MAX: Final = 0.8
 PAUSE_GROWTH: Final = 1.3
+#: The longest pause while a slow leader has the query.
+SLOW_PAUSE_S_MAX: Final = 2.0
 #: Errors that pass: a voter is away, or the voters hold an election.
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader, NoQuorum)
 
@@ -143,7 +145,7 @@ class VoterClient:
         self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
     ) -> dict[str, Any]:
         loop = asyncio.get_running_loop()
-        deadline, order = loop.time() + ASK_S_MAX, self._order()
+        began_s, order = loop.time(), self._order()
         pending: dict[asyncio.Task[dict[str, Any]], Identity] = {}
         answered, why = set[bytes](), ""
         refusal: MeshfoldError | None = None
@@ -152,7 +154,7 @@ class VoterClient:
             while True:
                 waits = not queue
                 pause_s = round_pause_s if waits else SILENT_S
-                over = loop.time() >= deadline and all(one.tag in answered for one in order)
+                over = loop.time() >= began_s + ASK_S_MAX and all(one.tag in answered for one in order)
                 if queue:
                     voter = queue.pop(0)
                     query = loop.create_task(self._ask_one(voter, command, args, timeout_s, prove))
@@ -166,6 +168,11 @@ class VoterClient:
                         answer = query.result()
                     except TRANSIENT as error:
                         why = f" ({voter.name}: {error.what})" if isinstance(error, NoQuorum) else why
+                        if any(one.name == error.fields.get("leader") for one in pending.values()):
+                            # The leader has the query and is only slow. The other voters would say the same.
+                            answered.update(one.tag for one in queue)
+                            queue, waits = [], False
+                            round_pause_s = min((loop.time() - began_s) / 2, SLOW_PAUSE_S_MAX)
                         continue
                     except MeshfoldError as error:
                         refusal = error
@@ -184,7 +191,7 @@ class VoterClient:
                     order = self._order()
                     queue = [one for one in order if one not in pending.values()]
                     # Otherwise busy voters would spend their time on queries that have timed out.
-                    round_pause_s = min((2 if pending else PAUSE_GROWTH) * round_pause_s, PAUSE_S_MAX)
+                    round_pause_s = min(PAUSE_GROWTH * round_pause_s, PAUSE_S_MAX)
                     timeout_s = min(2 * timeout_s, timeout_s_max)
         finally:
             await end_jobs(pending)
