@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 
 import pytest
 from meshfold.core import Schema, route
-from meshfold.core.errors import ConfigError, TransportTimeout
+from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout
 from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import credentials
@@ -98,3 +99,36 @@ async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> Non
         await operator.session.voter_client.ask("voter_grace", {"seconds": 30 * 86_400}, WAIT_S)
         await until(lambda: (jwt_expiry_s((tmp_path / "edge" / "login.jwt").read_text()) or 0) > end_s)
         assert max(grant.not_after_ms for grant in edge.grants.values()) > end_s * 1000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["edge", "panel"])
+async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_from_a_contact(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
+        await edge.share(COUNT).ready(WAIT_S)
+        bridge = await panel.read(COUNT).ready(WAIT_S)
+        await until(lambda: edge.session.contacts.tags() and panel.session.contacts.tags())
+        session = (edge if name == "edge" else panel).session
+        runtime, control = session.runtime, hub.session.voter.control
+        for subscription in session.policy_sync.subscriptions:
+            await subscription.close()
+        monkeypatch.setattr(session.voter_client, "_ask_one", lambda *_: asyncio.Event().wait())
+        heard_ms = runtime.policy._heard_ms = runtime.clock.mono_ms() - 600_000
+
+        assert control is not None
+        record = await control.policy_store.revoke([bytes(32)], None)
+        await until(
+            lambda: edge.session.runtime.policy.record == panel.session.runtime.policy.record == record
+        )
+        edge.graph.publish(COUNT, 1)
+        await until(lambda: bridge.counters["delivered"] == 1)
+        assert runtime.policy._heard_ms == heard_ms
+
+        # A revoked node gets nothing this way.
+        await control.policy_store.revoke(runtime.grants, None)
+        with pytest.raises(GrantDenied):
+            await hub.session.responder.answer_self(
+                "keys_of", {"identity": runtime.identity.raw.hex(), "wrap": ""}
+            )

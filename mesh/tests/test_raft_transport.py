@@ -14,6 +14,7 @@ from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
+from meshfold.security.channel import REQUEST
 from test_mesh_attacks import wide_open
 from voting import NAMES, Voters
 from waiting import until
@@ -160,3 +161,21 @@ async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Atta
         wire.send(raft_id(attack.told.tag), bytes([number % 256]))
     wire.send(12345, b"")
     assert wire.lost == {"overflow_oldest": 44, "member": 1}
+
+
+async def test_voters_use_channels_refuse_copies_and_replace_a_channel_that_was_lost(attack: Attack) -> None:
+    seen: list[bytes] = []
+    await attack.hostile.subscribe(attack.subject, lambda message: seen.append(message.data))
+    channels = attack.voters.nodes[attack.victim].session.runtime.channels
+
+    def on_channels() -> list[bytes]:
+        return [data for data in seen if data.startswith(REQUEST) and channels.of(data) is not None]
+
+    await until(on_channels)
+    data = on_channels()[-1]
+    await attack.refused(data, "replay")
+    await attack.refused(data[:40] + (1 << 40).to_bytes(8, "big") + data[48:], "tag")
+    await attack.refused(data[:16] + attack.member.session.runtime.identity.tag + data[24:], "member")
+    channels.expire(1 << 60)
+    assert not on_channels()
+    await until(on_channels)

@@ -253,3 +253,44 @@ async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_vo
     async with mesh.node("edge"), mesh.node("panel") as panel:
         assert await panel.control_log.put("app/panel/x", b"") > granted.token.number
         assert not panel.session.runtime.known_voters.former_issuers()
+
+
+@pytest.mark.slow
+async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_their_revocations(
+    tmp_path: Path,
+) -> None:
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("edge", "gone-0", "gone-1")
+        await machines.stop("gone-0", "gone-1", "hub")
+        shutil.copytree(tmp_path / "hub", tmp_path / "backup")
+        with pytest.raises(ConfigError, match="policy is damaged"):
+            rebuild(machines.context("hub"), "hub", LOCK, newer_policy=b"PR")
+        edge = machines.nodes["edge"].session.runtime
+        for number in range(2):
+            shutil.rmtree(tmp_path / "hub")
+            shutil.copytree(tmp_path / "backup", tmp_path / "hub")
+            before = edge.policy.record
+            await asyncio.to_thread(
+                rebuild, machines.context("hub"), "hub", LOCK, newer_policy=before.encode()
+            )
+            await machines.start("hub")
+            async with machines.operator() as operator:
+                await operator.session.voter_client.ask("member_retire", {"node": f"gone-{number}"}, WAIT_S)
+            await until(lambda: edge.policy.record == machines.control("hub").policy_store.record)
+            assert edge.policy.record.revoked > before.revoked
+            await flows(machines, "hub")
+            await machines.stop("hub")
+        assert "ALARM" not in "".join(edge.problems.lines())
+
+
+async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not_missed(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        runtime, ask = hub.session.runtime, operator.session.voter_client.ask
+        await until(lambda: runtime.directory.alive(edge.session.runtime.identity.tag))
+        before = runtime.policy_epoch
+        await asyncio.gather(*(ask("member_retire", {"node": "edge"}, WAIT_S) for _ in range(3)))
+        assert runtime.policy_epoch == before + 1
+        monkeypatch.setattr(runtime.directory, "alive", lambda tag: False)
+        assert "edge" not in hub.session.voter.silent_members()

@@ -24,6 +24,9 @@ HEARTBEAT_MS: Final = 5_000
 
 JUMP_MAX: Final = 2**10
 _LEARNED_MAX: Final = 256
+_RESTORED: Final = (
+    "; if the voter was restored, restore it again with `--policy` and this node's file `policy`"
+)
 
 
 class PolicyKeeper:
@@ -73,7 +76,8 @@ class PolicyKeeper:
             self.rollbacks += 1
             raise FrameRejected(
                 "policy",
-                f"policy epoch {record.policy_epoch} is older than the current policy, epoch {self.record.policy_epoch}",
+                f"policy epoch {record.policy_epoch} is older than the current policy, epoch {self.record.policy_epoch}"
+                + (_RESTORED if fresh else ""),
             )
         if record.policy_epoch > self.record.policy_epoch + JUMP_MAX and not fresh:
             raise FrameRejected(

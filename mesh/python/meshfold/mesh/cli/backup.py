@@ -10,7 +10,7 @@ import typer
 from meshfold.mesh.cli.members import Folder, PassphraseFile, root_lock
 from meshfold.mesh.cli.options import AsJson
 from meshfold.mesh.cli.support import emit
-from meshfold.mesh.cli.voter_commands import KeyFile
+from meshfold.mesh.cli.voter_commands import KeyFile, PolicyFile, read_policy
 from meshfold.mesh.files import as_config_error, read_named, write_private
 
 __all__ = ("backup", "restore")
@@ -46,6 +46,7 @@ def restore(
     folder: Folder,
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
+    policy: PolicyFile = None,
     yes: Annotated[
         bool, typer.Option("--yes", help="restore it; without this, the backup is only checked")
     ] = False,
@@ -60,7 +61,9 @@ def restore(
 
     data, lock = read_named(file, BACKUP_BYTES_MAX, "FILE"), root_lock(passphrase_file, key_file, new=False)
     with as_config_error("restore the backup"):
-        found = restore_backup(data, folder.absolute(), lock, dry_run=not yes)
+        found = restore_backup(
+            data, folder.absolute(), lock, newer_policy=read_policy(policy), dry_run=not yes
+        )
     lines = [
         f"the backup has the voter {found.voter}, and the control log up to entry {found.last_index}",
         *(f"restoring it retires the voter {name}" for name in found.retired),

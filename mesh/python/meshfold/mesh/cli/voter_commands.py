@@ -16,8 +16,9 @@ from meshfold.mesh.cli.voters import change_policy
 
 if TYPE_CHECKING:
     from meshfold.mesh.voter.voter_admin import VoterAdmin
+from meshfold.mesh.files import read_named
 
-__all__ = ("app",)
+__all__ = ("PolicyFile", "app", "read_policy")
 
 app = typer.Typer(no_args_is_help=True, help="The voters, which keep the control log.")
 
@@ -173,6 +174,21 @@ def grace(call: Call, period: Annotated[str | None, typer.Argument(help="15s to 
     )
 
 
+PolicyFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--policy", help="the file `policy` of a trusted node that has seen more; keeps later revocations"
+    ),
+]
+
+
+def read_policy(path: Path | None) -> bytes:
+    """The content of the file that `--policy` names; empty without the option."""
+    from meshfold.security.policy_record import RECORD_BYTES_MAX
+
+    return b"" if path is None else read_named(path, RECORD_BYTES_MAX, "--policy")
+
+
 @app.command()
 def rebuild(
     folder: Annotated[Path, typer.Option("--dir", help="folder of the stopped voter, or of its backup")],
@@ -181,6 +197,7 @@ def rebuild(
     ] = None,
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
+    policy: PolicyFile = None,
     yes: Annotated[
         bool, typer.Option("--yes", help="do it; otherwise only say what may be lost, with exit code 1")
     ] = False,
@@ -196,7 +213,13 @@ def rebuild(
 
     context, _ = find_mesh(None, None, {"dir": str(folder)})
     name = name or context.member or Identity.parse(context.voters[0]).name
-    found = rebuilding.rebuild(context, name, _lock(folder, passphrase_file, key_file), dry_run=not yes)
+    found = rebuilding.rebuild(
+        context,
+        name,
+        _lock(folder, passphrase_file, key_file),
+        newer_policy=read_policy(policy),
+        dry_run=not yes,
+    )
     emit(
         {**dataclasses.asdict(found), "rebuilt": yes, "may_be_lost": rebuilding.MAY_BE_LOST},
         as_json=as_json,

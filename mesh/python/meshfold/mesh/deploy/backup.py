@@ -61,9 +61,12 @@ def _files(folder: Path) -> dict[str, int]:
     return {str(path.relative_to(folder)): path.stat().st_ino for path in paths}
 
 
-def restore_backup(backup: bytes, folder: Path, lock: RootLock, *, dry_run: bool = False) -> Rebuilt:
+def restore_backup(
+    backup: bytes, folder: Path, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
+) -> Rebuilt:
     """Create a state folder in which the saved voter is the only voter. It appears completely or not at all.
 
+    :param newer_policy: as for `rebuild`
     :param dry_run: check the backup, and create nothing
     :raises ConfigError: if the folder is not empty, the backup is damaged, or the lock is the wrong one
     :raises StoreDamaged: if the saved control log is damaged
@@ -83,7 +86,11 @@ def restore_backup(backup: bytes, folder: Path, lock: RootLock, *, dry_run: bool
         context = replace(Context.load(fresh / "context.json"), pid=0)
         context.save(link=False)
         rebuilt = rebuild(
-            context, context.member or Identity.parse(context.voters[0]).name, lock, dry_run=dry_run
+            context,
+            context.member or Identity.parse(context.voters[0]).name,
+            lock,
+            newer_policy=newer_policy,
+            dry_run=dry_run,
         )
         if not dry_run:
             fresh.replace(folder)

@@ -57,8 +57,14 @@ class HeartbeatReceiver:
     """Receives the heartbeats of one node."""
 
     def __init__(
-        self, runtime: Runtime, bridges: Bridges, clock_check: ClockCheck, heartbeats: Heartbeats
+        self,
+        runtime: Runtime,
+        bridges: Bridges,
+        clock_check: ClockCheck,
+        heartbeats: Heartbeats,
+        keys_wanted: asyncio.Event,
     ) -> None:
+        self._keys_wanted = keys_wanted
         self._runtime = runtime
         self._bridges = bridges
         self._clock_check = clock_check
@@ -122,6 +128,7 @@ class HeartbeatReceiver:
             self._runtime.refusals.reject(error.reason, message.subject)
         except KeyMissing:
             self._runtime.refusals.reject("epoch", message.subject)
+            self._keys_wanted.set()
 
     def _on_pulse(self, message: Message) -> None:
         runtime, followed = self._runtime, self._followed.get(message.subject)

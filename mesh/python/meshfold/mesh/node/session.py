@@ -98,7 +98,9 @@ class Session:
         contacts = self.contacts = Contacts(runtime, bridges)
         self._key_relay = KeyRelay(runtime, requester, responder, voters, policy_sync, contacts)
         self.heartbeats = Heartbeats(runtime, responder, bridges, contacts, voter)
-        receiver = self.heartbeat_receiver = HeartbeatReceiver(runtime, bridges, clock_check, self.heartbeats)
+        receiver = self.heartbeat_receiver = HeartbeatReceiver(
+            runtime, bridges, clock_check, self.heartbeats, policy_sync.keys_wanted
+        )
         discovery = self.discovery = Discovery(
             runtime, requester, voters, bridges, contacts, self.heartbeats, receiver
         )

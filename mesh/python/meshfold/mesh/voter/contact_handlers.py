@@ -123,16 +123,17 @@ class ContactHandlers:
         }
 
     def silent(self) -> list[str]:
-        """The names of members that this voter does not hear any more, and that did not close.
+        """The names of members that this voter does not hear any more, and that did not close and are not retired.
 
         A node with a wrong clock is not silent: it answers, though its heartbeats are refused. Neither is one with two copies.
         """
-        fenced = self._runtime.opener.starts.fenced
+        runtime, fenced = self._runtime, self._runtime.opener.starts.fenced
         return [
             member.name
             for member in self._runtime.directory.members()
             if not member.alive and not member.left
             if not self._clock_check.answered(tag := bytes.fromhex(member.id)) and tag not in fenced
+            if (identity := runtime.directory.lookup(tag)) is not None and not runtime.is_retired(identity)
         ]
 
     def _find(self, name: str, which: str) -> list[Identity]:

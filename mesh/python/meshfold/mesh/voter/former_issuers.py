@@ -14,6 +14,7 @@ from meshfold.mesh.enrolment.local_enrolment import operator_of
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked
+from meshfold.mesh.voter.policy_store import NEXT_KEY
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, IssuerCertificate
 
@@ -47,8 +48,9 @@ class FormerIssuers:
         self._runtime = runtime
         self._control = control
         self._revoking = revoking
-        #: since when this voter knows that an issuer is a former one, by the clock of the event loop
-        self._since_s: dict[bytes, float] = {}
+        #: for each former issuer, the seconds in which its nodes could fetch new credentials
+        self._served_s: dict[bytes, float] = {}
+        self._checked_s = runtime.loop.time()
 
     async def copy_grants(self, issuer: IssuerCertificate) -> None:
         """Sign the grants of an issuer again, except for that of the operator at its voter. Idempotent."""
@@ -87,14 +89,15 @@ class FormerIssuers:
 
     async def revoke_due(self) -> None:
         """Revoke the issuers whose time is over, if this voter leads. Call it regularly at every voter."""
-        known, store, now_s = (
-            self._runtime.known_voters,
-            self._control.policy_store,
-            self._runtime.loop.time(),
-        )
-        former = known.former_issuers()
-        self._since_s = {one.identity_pub: self._since_s.get(one.identity_pub, now_s) for one in former}
-        due = [one for one in former if now_s - self._since_s[one.identity_pub] >= HANDOVER_S]
+        known, store, log = self._runtime.known_voters, self._control.policy_store, self._control.log
+        before_s, self._checked_s = self._checked_s, self._runtime.loop.time()
+        # Nodes get their copies only from a leader that has finished the change.
+        serves = log.status().leader is not None and NEXT_KEY not in log.state.values
+        step_s, former = self._checked_s - before_s if serves else 0.0, known.former_issuers()
+        self._served_s = {
+            one.identity_pub: self._served_s.get(one.identity_pub, -step_s) + step_s for one in former
+        }
+        due = [one for one in former if self._served_s[one.identity_pub] >= HANDOVER_S]
         if not due or not self._control.leads:
             return
         await store.lead()

@@ -40,10 +40,13 @@ __all__ = ("PolicyStore",)
 
 #: A planned rotation begins this long after it is announced, so that the key packets arrive before it.
 LEAD_MS: Final = 500
+#: Seconds for which a silent node still gets key packets. It may only be slow, or this voter is.
+SILENT_S: Final = 60.0
 RETRIES_MAX: Final = 8
 POLICY_KEY: Final = "policy"
-#: The log key of the voter list in force.
+#: The log keys of the voter list in force, and of the next one while a change is under way.
 VOTERS_KEY: Final = "voters/list"
+NEXT_KEY: Final = "voters/next"
 #: Prefix of the log keys of former raises, which grants for earlier epochs need.
 PAST_PREFIX: Final = "epochs/"
 #: Former raises that are kept. Keys of epochs before them open nothing any more.
@@ -445,7 +448,7 @@ class PolicyStore:
         for tag in runtime.directory.tags():
             grantee = runtime.directory.lookup(tag)
             grants = runtime.book.grants_of(tag)
-            if grantee is None or not grants or not runtime.directory.alive(tag):
+            if grantee is None or not grants or runtime.directory.gone(tag, SILENT_S):
                 continue
             if members or self._concerned(grants, paths):
                 packet = self.packet_for(grantee, grants)

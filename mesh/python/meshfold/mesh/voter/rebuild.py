@@ -19,7 +19,7 @@ from meshfold.consensus import Command, Op
 from meshfold.consensus.key_values import KeyValues
 from meshfold.consensus.new_group import read_replica, write_group
 from meshfold.core import SystemClock
-from meshfold.core.errors import ConfigError
+from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.clocks import HybridClock
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment import (
@@ -36,10 +36,9 @@ from meshfold.mesh.runtime.directory import Directory
 from meshfold.mesh.runtime.known_voters import KnownVoters
 from meshfold.mesh.voter.invite_log import INVITES
 from meshfold.mesh.voter.policy_rules import shreddable_below
-from meshfold.mesh.voter.policy_store import POLICY_KEY, VOTERS_KEY
+from meshfold.mesh.voter.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.mesh.voter.shared_keys import PREFIX as KEYS
-from meshfold.mesh.voter.voter_changes import NEXT_KEY
 from meshfold.mesh.voter.voter_log import convert_solo, group_folder, open_solo
 from meshfold.security import Epochs, KeyStore, KeyTree, PolicyRecord, Raise, voters_hash
 from meshfold.security.voter_list import Voter, VoterList
@@ -52,7 +51,7 @@ POLICIES_SKIPPED: Final = 1 << 16
 EPOCHS_SKIPPED: Final = 256
 
 MAY_BE_LOST: Final = (
-    "revocations: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
+    "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
     "grants and members: nodes that run show theirs again; others may have to join again",
     "values that applications wrote to the control log",
     "keys of later epochs, and with them recordings of that time",
@@ -70,11 +69,15 @@ class Rebuilt:
     retired: tuple[str, ...]
 
 
-def rebuild(context: Context, name: str, lock: RootLock, *, dry_run: bool = False) -> Rebuilt:
+def rebuild(
+    context: Context, name: str, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
+) -> Rebuilt:
     """Make the stopped voter `name` the only voter of its mesh. It is on disk on return. Blocks.
 
+    :param newer_policy: the file `policy` of a node that has seen more than this voter. Its revocations are kept, and the counters
+        skip ahead of it. It is needed if the same copy was rebuilt before.
     :param dry_run: change nothing
-    :raises ConfigError: if the node runs or is no voter, or the lock is the wrong one
+    :raises ConfigError: if the node runs or is no voter, the lock is the wrong one, or the policy is not one of this mesh
     :raises StoreDamaged: if its log is damaged
     :raises OSError: if the disk cannot be written; call this again
     """
@@ -90,6 +93,7 @@ def rebuild(context: Context, name: str, lock: RootLock, *, dry_run: bool = Fals
         state, term = _read(context.state_dir, own, known)
         lost = [one for one in known.replicas.values() if one.tag != identity.tag]
         found = Rebuilt(name, state.applied, tuple(one.name for one in lost))
+        seen = _policies(state, own, newer_policy)
         if dry_run:
             return found
         if authority.due(now_ms):
@@ -99,7 +103,7 @@ def rebuild(context: Context, name: str, lock: RootLock, *, dry_run: bool = Fals
         if known.number == 0 and len(known.voters) == 1:
             convert_solo(context.state_dir, identity)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
-        record = _policy(state, own, tree, {one.node_pub for one in lost}, now_ms)
+        record = _policy(seen, own, tree, {one.node_pub for one in lost}, now_ms)
         _rewrite(state, record, voters)
         # The original of a backup may have started again. With an incarnation in between, this copy is not taken for its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
@@ -137,17 +141,32 @@ def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValue
     return state, term
 
 
-def _policy(state: KeyValues, own: Enrolment, tree: KeyTree, lost: set[bytes], now_ms: int) -> PolicyRecord:
-    """The next policy. As a node, this voter may have received a newer one than its log has."""
-    raws = filter(None, (state.values[POLICY_KEY].value, own.store.restart_state.policy()))
-    old = max(map(PolicyRecord.parse, raws), key=lambda one: one.rank)
+def _policies(state: KeyValues, own: Enrolment, newer: bytes) -> list[PolicyRecord]:
+    """The policies that are known. As a node, this voter may have received a newer one than its log has."""
+    raws = filter(None, (newer, state.values[POLICY_KEY].value, own.store.restart_state.policy()))
+    with contextlib.suppress(FrameRejected):
+        records = list(map(PolicyRecord.parse, raws))
+        if all(one.cluster == own.trust.cluster for one in records):
+            return records
+    raise ConfigError(
+        "the policy is damaged, or belongs to another mesh",
+        fix="copy the file `policy` from the folder of a node of this mesh",
+        item="--policy",
+    )
+
+
+def _policy(
+    seen: list[PolicyRecord], own: Enrolment, tree: KeyTree, lost: set[bytes], now_ms: int
+) -> PolicyRecord:
+    """The next policy."""
+    old = max(seen, key=lambda one: one.rank)
     epoch = old.policy_epoch + POLICIES_SKIPPED
     new = replace(
         old,
         voters=voters_hash((own.identity,)),
         policy_epoch=epoch,
         log_index=old.log_index + POLICIES_SKIPPED,
-        revoked=old.revoked | lost,
+        revoked=frozenset(lost).union(*(one.revoked for one in seen)),
         epochs=_new_keys(tree, old.epochs, epoch, now_ms),
     )
     return replace(new, signatures=(new.sign(own.keys),))
@@ -156,7 +175,11 @@ def _policy(state: KeyValues, own: Enrolment, tree: KeyTree, lost: set[bytes], n
 def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> Epochs:
     """Replace every key. No older one is needed afterwards, so it does not matter which of them this voter has."""
     store, root = tree.store, epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
-    store.draw_members(max((one[0] for one in store.members()), default=0) + EPOCHS_SKIPPED, now_ms)
+    # The policy does not name the epoch of the members' key. It skips as far as the root, and so past every earlier rebuild.
+    skipped = root - max(
+        (epoch for epoch in range(root - EPOCHS_SKIPPED + 1) if store.has_root(epoch)), default=0
+    )
+    store.draw_members(max((one[0] for one in store.members()), default=0) + skipped, now_ms)
     store.draw_roots(root)
     raises = [Raise((), root, now_ms, policy_epoch, tree.commitments((), (root,)))]
     for path in shreddable_below(epochs, [()]):

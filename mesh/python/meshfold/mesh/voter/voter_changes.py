@@ -31,14 +31,13 @@ from meshfold.mesh.runtime.voter_list_sync import VoterListSync
 from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.former_issuers import FormerIssuers
-from meshfold.mesh.voter.policy_store import VOTERS_KEY
+from meshfold.mesh.voter.policy_store import NEXT_KEY, VOTERS_KEY
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.security import Identity
 from meshfold.security.voter_list import VoterList
 
-__all__ = ("NEXT_KEY", "VoterChanges")
+__all__ = ("VoterChanges",)
 
-NEXT_KEY: Final = "voters/next"
 #: Timeout of a query to another voter, and how long that one waits for entries of the log, in seconds.
 ASK_S: Final = 2.0
 APPLY_S: Final = 1.0
