@@ -93,7 +93,6 @@ class Session:
         )
         self._voter_role = VoterRole(runtime, responder, policy_sync.voter_list, voter)
         policy_sync.on_policy(lambda record: bridges.wake())
-        policy_sync.on_keys = bridges.wake
 
         contacts = self.contacts = Contacts(runtime, bridges)
         self._key_relay = KeyRelay(runtime, requester, responder, voters, policy_sync, contacts)

@@ -54,8 +54,6 @@ class PolicySync:
         self.refresh_needed = asyncio.Event()
         #: set when keys are missing or the policy is late; `KeyRelay` clears it
         self.keys_wanted = asyncio.Event()
-        #: called when a key packet has arrived
-        self.on_keys: Callable[[], None] = lambda: None
         self._listeners: list[Callable[[PolicyRecord], None]] = []
         self._requested_ms = 0
         self._wall_offset_ms = runtime.clock.now_ms() - runtime.clock.mono_ms()
@@ -166,7 +164,6 @@ class PolicySync:
         if own is None or own.rank != self._own_rank:
             self._own_rank = self._own_rank if own is None else own.rank
             self.saved_keys.keep(packet)
-            self.on_keys()
         self.pending.release()
 
     def _on_policy(self, message: Message) -> None:
