@@ -288,9 +288,14 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         runtime, ask = hub.session.runtime, operator.session.voter_client.ask
+        await edge.share(COUNT).ready(WAIT_S)
+        bridge = await operator.read(COUNT).ready(WAIT_S)
+        edge.graph.publish(COUNT, 1)
+        await until(lambda: bridge.counters["delivered"])
         await until(lambda: runtime.directory.alive(edge.session.runtime.identity.tag))
         before = runtime.policy_epoch
         await asyncio.gather(*(ask("member_retire", {"node": "edge"}, WAIT_S) for _ in range(3)))
         assert runtime.policy_epoch == before + 1
+        await until(lambda: bridge.flow("operator")[0]["unknown_tail"])
         monkeypatch.setattr(runtime.directory, "alive", lambda tag: False)
         assert "edge" not in hub.session.voter.silent_members()

@@ -216,7 +216,7 @@ def voters_check(found: MeshState) -> dict[str, Any]:
         "voters",
         not wrong,
         "; ".join(wrong) or f"{control['leader']} leads {', '.join(voters)} in term {control['term']}",
-        "start the voters that are away: a majority has to run",
+        "start the voters that are away; if one is lost for good: meshfold voter replace OLD NEW",
     )
 
 

@@ -117,13 +117,26 @@ class Contacts:
                 groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
             elif not runtime.is_voter:
                 # It is no contact any more. A voter keeps the heartbeats of all nodes.
-                runtime.directory.forget(tag)
+                self._forget(tag)
         self._addressed = {tag for tags in groups.values() for tag in tags}
         parts: list[_Part] = []
         for (routes, reads), tags in groups.items():
             cut = self._cut(heartbeat, [heartbeat.routes[place] for place in routes], list(reads))
             parts += self._split(list(routes), cut.reads, cut.grants, tags)
         return parts
+
+    def _forget(self, tag: bytes) -> None:
+        """Drop the heartbeat of a former contact. If it is silent or retired, nobody will tell how far it got."""
+        directory = self._runtime.directory
+        identity, incarnation, last = directory.lookup(tag), directory.incarnation(tag), directory.last(tag)
+        if (
+            identity
+            and incarnation
+            and last
+            and (directory.silent(tag) or self._runtime.is_retired(identity))
+        ):
+            self._bridges.producer_ended(tag, incarnation, clean=last.closing)
+        directory.forget(tag)
 
     def _split(
         self, places: list[int], reads: list[str], grants: list[bytes], tags: list[bytes]

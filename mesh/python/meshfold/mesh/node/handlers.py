@@ -153,10 +153,12 @@ class NodeHandlers:
         if control is not None and (disk := control.log.disk_trouble()):
             problems.append(f"voter {runtime.name} takes no part: {disk}; make room, or replace the disk")
         problems += self._clock_check.problems()
-        problems += [
-            f"{name} is silent: check its process and its network; if it is gone for good: `meshfold node retire {name}`"
-            for name in self._voter.silent_members()
-        ]
+        for name in self._voter.silent_members():
+            votes = any(one.name == name for one in runtime.voters)
+            command = f"voter replace {name} NEW" if votes else f"node retire {name}"
+            problems.append(
+                f"{name} is silent: check its process and its network; if it is gone for good: `meshfold {command}`"
+            )
         for tag, why in runtime.opener.starts.fenced.items():
             name = runtime.directory.name_of(tag)
             problems.append(
