@@ -130,10 +130,13 @@ class Session:
         )
         answer_graph_queries(runtime, responder, self.failover.graph)
         PayloadServer(runtime, responder, policy_sync, bridges.shared, self.bridge_factory.in_grace)
-        self._payloads = PayloadClient(
-            runtime,
-            requester,
-            lambda tag: discovery.find(id=tag.hex()),
+        self._payloads = self._payload_client()
+
+    def _payload_client(self) -> PayloadClient:
+        return PayloadClient(
+            self.runtime,
+            self.requester,
+            lambda tag: self.discovery.find(id=tag.hex()),
             lambda event, query, timeout_s: self.durable.payloads.fetch(event, query, timeout_s),
         )
 
