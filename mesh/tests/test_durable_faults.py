@@ -469,6 +469,9 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
             assert values(seen) == list(range(20))
             assert values(await read_all(mesh)) == list(range(20))
             await stores_a_payload(edge, hub, tmp_path)
+            async with asyncio.timeout(WAIT_S):
+                while "only 2 of 3" not in judge_store({}, await inspect_store(hub))[0]:  # noqa: ASYNC110 - it depends on the server
+                    await asyncio.sleep(0.5)
 
 
 async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:
@@ -666,3 +669,16 @@ async def test_a_stream_of_the_previous_version_learns_to_store_payloads(
     monkeypatch.setattr("meshfold.mesh.durable.payloads.CHUNK_BYTES", 20)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await stores_a_payload(edge, hub, tmp_path)
+
+
+async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            seen = collect(hub)
+            hub.read(COUNTS, since="first")
+            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+        await eventually(lambda: seen and hub.session.runtime.directory.silent(seen[0].producer))
+        for clean in (True, False):
+            hub.session.bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
+            (row,) = (await hub.query("flow", node="hub"))["routes"]
+            assert bool(row["unknown_tail"]) != clean

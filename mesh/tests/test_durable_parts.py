@@ -122,5 +122,6 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     assert "sync_interval 120s" in detail and all(
         word in fix for word in ("--replicas 3", "1s or always", "2.14.3", "strict")
     )
+    assert "NATS servers" in judge_store({}, {"error": "no leader", "down": True})[1]
     strong = store | {"replicas": 3, "config": {"sync_always": True, "strict": True}}
     assert judge_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""

@@ -33,6 +33,7 @@ class _Reader(Protocol):
     @property
     def rate(self) -> RateMeter: ...
     def flow(self, reader: str) -> list[dict[str, Any]]: ...
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None: ...
     def latest(self) -> Event[Any] | None: ...
 
 
@@ -113,7 +114,7 @@ class Bridges:
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation of a producer has ended. If it was not a clean stop, its last events may be unknown."""
-        for bridge in self.incoming.values():
+        for bridge in self.readers():
             bridge.producer_ended(tag, incarnation, clean=clean)
 
     def freeze_uses(self) -> None:

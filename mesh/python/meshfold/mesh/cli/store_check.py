@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import MeshfoldError, StoreUnavailable, TransportTimeout
 from meshfold.mesh.enrolment import AuthorityFolder
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.transport import NatsTransport
@@ -28,7 +28,7 @@ async def inspect_store(node: Any) -> dict[str, Any]:
     try:
         found: dict[str, Any] = await node.session.voter_client.ask_once("durable_store", {}, ASK_S)
     except MeshfoldError as error:
-        return {"error": str(error)}
+        return {"error": str(error), "down": isinstance(error, StoreUnavailable | TransportTimeout)}
     try:
         return found | {"config": await _server_config(node.session.runtime)}
     except (MeshfoldError, ValueError, LookupError, TypeError):
@@ -55,11 +55,15 @@ async def _server_config(runtime: Runtime) -> dict[str, Any]:
 def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[str, str]:
     """Return what the store survives, and what should be changed, which is empty while no route is durable."""
     if "error" in store:
-        return f"not available: {store['error']}", ""
+        fix = "check that a voter and most of the NATS servers run" if store.get("down") else ""
+        return f"not available: {store['error']}", fix
     config, fixes = store.get("config", {}), list[str]()
     replicas = store.get("replicas") or (3 if server.get("cluster") else 1)
     parts = [f"{store['routes']} durable routes survive a crash of the server"]
-    if replicas >= 3:
+    if away := store.get("away"):
+        parts.append(f"only {replicas - len(away)} of {replicas} replicas are left")
+        fixes.append(f"start the NATS server {', '.join(away)}")
+    elif replicas >= 3:
         parts.append(f"{replicas} replicas survive the loss of {(replicas - 1) // 2} of their machines")
     else:
         parts.append(

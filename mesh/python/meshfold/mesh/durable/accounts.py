@@ -29,6 +29,7 @@ class Account:
     highest_seq: int = 0
     #: the node that stored the newest batch; for the outputs of work it is not the producer
     sender: bytes = b""
+    unknown_tail: int = 0
 
     def drop(self, reason: str, count: int) -> int:
         """Count events as dropped. A negative count takes that back. Return the change."""
@@ -55,7 +56,7 @@ class Accounts:
     def of(self, batch: StoredBatch) -> Account:
         """Return the account of a batch's incarnation."""
         ids = batch.producer, batch.incarnation
-        account = self._accounts[ids] = self._accounts.pop(ids, None) or Account()
+        account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else Account()
         if batch.last_seq > account.highest_seq:
             account.highest_seq, account.sender = batch.last_seq, batch.sender
         if len(self._accounts) > INCARNATIONS_MAX:
@@ -64,6 +65,11 @@ class Accounts:
             if self._forgotten is not None:
                 self._forgotten(*oldest)
         return account
+
+    def ended(self, producer: bytes, incarnation: bytes, unknown_tail: int) -> None:
+        """Note that an incarnation has ended, and may have lost so many events that were not on its disk yet."""
+        if (account := self._accounts.get((producer, incarnation))) is not None:
+            account.unknown_tail = unknown_tail
 
     def rows(self, reader: str, now_ns: int) -> list[dict[str, Any]]:
         """Return the rows for the query `flow`."""
@@ -80,7 +86,7 @@ class Accounts:
                 "dropped": dict(+one.dropped),
                 "pending": one.pending,
                 "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
-                "unknown_tail": 0,
+                "unknown_tail": one.unknown_tail,
                 "rate_hz": self.rate.rate_hz(now_ns),
                 "latency_ms": self.rate.latency_ms(),
             }

@@ -234,7 +234,9 @@ class NodeHandlers:
             runs = row["rate_hz"] > 0
         else:
             runs = directory.alive(tag) and directory.incarnation(tag) == bytes.fromhex(row["incarnation"])
-        return {"producer_name": directory.name_of(tag), "ended": not runs}
+        found = {"producer_name": directory.name_of(tag), "ended": not runs}
+        # It was only silent.
+        return found | {"unknown_tail": 0} if runs and "sender" in row else found
 
     async def latest(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `latest`: the latest event of a route, if the sender may open its payload."""

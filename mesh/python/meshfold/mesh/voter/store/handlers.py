@@ -355,6 +355,7 @@ class StoreHandlers:
                 info.config.get("num_replicas"),
                 info.config.get("max_bytes"),
             )
+            found["away"] = info.replicas_away
             found["size_bytes"] = info.state.size_bytes
         return found
 

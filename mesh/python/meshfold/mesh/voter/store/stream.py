@@ -31,6 +31,8 @@ CALL_S: Final = 3.0
 UNUSED_S: Final = 5
 #: Copies of the stream on a cluster.
 REPLICAS: Final = 3
+#: A replica that was silent for so long is away.
+AWAY_NS: Final = 5 * 10**9
 #: Space beyond the routes' own, for what arrives before old entries are removed: a quarter, and this much.
 SPARE_BYTES: Final = 64 * 1024 * 1024
 #: A cluster that does not answer a call for a reader within the first time counts as degraded for the second, in seconds.
@@ -89,6 +91,18 @@ class StreamInfo(msgspec.Struct):
     state: _State
     ts: str
     cluster: dict[str, Any] | None = None
+
+    @property
+    def replicas_away(self) -> list[str]:
+        """The servers with a replica that the leader has not heard lately."""
+        replicas: list[dict[str, Any]] = (self.cluster or {}).get("replicas") or []
+        return [
+            str(one.get("name"))
+            for one in replicas
+            if one.get("offline")
+            or not (one.get("current") or one.get("active"))
+            or one.get("active", 0) > AWAY_NS
+        ]
 
     @property
     def now_ns(self) -> int:
