@@ -471,7 +471,7 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
             await stores_a_payload(edge, hub, tmp_path)
             async with asyncio.timeout(WAIT_S):
                 while "only 2 of 3" not in judge_store({}, await inspect_store(hub))[0]:  # noqa: ASYNC110 - it depends on the server
-                    await asyncio.sleep(0.5)
+                    await asyncio.sleep(10 * POLL_S)
 
 
 async def stores_a_payload(owner: Node, reader: Node, folder: Path) -> None:

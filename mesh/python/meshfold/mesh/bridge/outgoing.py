@@ -130,7 +130,10 @@ class OutgoingBridge(Bridge):
     def _on_ready(self) -> None:
         """Called in the publisher's thread when the tap is no longer empty."""
         in_loop = get_ident() == self._loop_thread and self._state == "ready"
-        if in_loop and self._alone and self._sends_in_publish and self._timer is None:
+        if in_loop and self.on_demand:
+            # Nobody waits for these events, so the store gets them first.
+            self._timer = self._timer or self._loop.call_later(UNREAD_WINDOW_S, self._on_timer)
+        elif in_loop and self._alone and self._sends_in_publish and self._timer is None:
             self._pump()
             self._timer = self._timer or self._loop.call_soon(self._send_burst)
         elif in_loop:

@@ -34,12 +34,13 @@ CHECKPOINTS_MAX: Final = 256
 
 def learn_writer(runtime: Runtime, writer: Writer) -> Identity:
     """Add the grants of a writer that the voters have recorded, and return its identity, which may have expired."""
-    for raw in writer.grants:
+    identity = Identity.parse(writer.identity)
+    for raw in (one for one in writer.grants if not runtime.book.has(identity.tag, one)):
         with contextlib.suppress(FrameRejected):
             runtime.book.add(Grant.parse(raw), runtime.clock.now_ms())
     with contextlib.suppress(FrameRejected):
         return runtime.directory.admit(writer.identity)
-    return Identity.parse(writer.identity)
+    return identity
 
 
 class Proofs:

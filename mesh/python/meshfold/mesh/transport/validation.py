@@ -16,6 +16,8 @@ HEADERS_BYTES_MAX = 16 * 1024
 HEADER_FIXED_BYTES = len(b"NATS/1.0\r\n\r\n")
 #: Most subjects are like this, and need no further check.
 _PLAIN = re.compile(r"[\w$-]++(?:\.[\w$-]++)*+", re.ASCII)
+#: Printable ASCII without the colon.
+_HEADER_KEY = re.compile(r"[!-9;-~]+")
 
 
 @lru_cache(SUBJECTS_KEPT_MAX)
@@ -51,7 +53,7 @@ def check_headers(headers: dict[str, str]) -> int:
     """
     size = HEADER_FIXED_BYTES
     for key, value in headers.items():
-        if not key or any(not 33 <= ord(c) <= 126 or c == ":" for c in key) or "\r" in value or "\n" in value:
+        if not _HEADER_KEY.fullmatch(key) or "\r" in value or "\n" in value:
             raise WiringError(
                 f"{key[:40]!r} is not a header", fix="printable key, value on one line", item=key[:40]
             )
