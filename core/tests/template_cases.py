@@ -278,6 +278,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "constant": [
         ("usual", {"value": {"a": 1}}, "trigger < 0; out > {'a': 1}; trigger < 0"),
         ("empty", {"value": None, "once": False}, "trigger < 0; out > None; trigger < 0; out > None"),
+        ("usual", {"value": b"\xff"}, r"trigger < 0; out > b'\xff'"),
         ("wrong", {"value": {1}}, "refused cannot contain"),
         ("extreme", {"value": float("-inf")}, "trigger < 0; out > -inf"),
     ],

@@ -21,7 +21,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from meshfold.core import EffectDenied, Event, Graph, WiringError
+from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
 from meshfold.core.actors.catalog import disk
 from meshfold.core.actors.catalog.disk import Draft, open_to_read
@@ -48,6 +48,7 @@ def test_r42_a_network_does_not_start_with_an_effect_that_is_not_listed(
         with pytest.raises(EffectDenied) as caught:
             net.start()
         assert (caught.value.effect, graph.operators()) == (effect, [])
+        assert not [r for r in graph.routes() if r.addr.family == "it"]
 
 
 def test_effects_compare_whole_names() -> None:
@@ -429,3 +430,53 @@ def test_a_value_that_was_half_appended_during_a_crash_is_removed(
     path.write_bytes(b"onetwo" + meanwhile)
     with Rig("write_file", {"path": path, "append": True}, effects=Effects(files=[tmp_path])):
         assert (path.read_bytes(), [*tmp_path.iterdir()]) == (left, [path])
+
+
+# The same table for all five templates
+
+TEXTS = pytest.mark.parametrize("text", ["a value", "", "ü" * 100_000], ids=["usual", "empty", "extreme"])
+
+
+@TEXTS
+def test_r42_files_are_written_and_read_also_after_a_wrong_type_and_a_restart(
+    text: str, tmp_path: Path
+) -> None:
+    effects, path = Effects(files=[tmp_path]), tmp_path / "f"
+    with (
+        Rig("write_file", {"path": path}, effects=effects, types={"in": str}) as write,
+        Rig("read_file", {}, effects=effects, types={"path": Any}) as read,
+    ):
+        for _ in range(2):
+            with pytest.raises(EncodeError):
+                write.send("in", 7)
+            write.send("in", text)
+            read.send("path", 7, str(path))
+            assert write.taken() == [("info", {"path": str(path), "size": len(text.encode())})]
+            assert (read.taken()[0], len(read.failures())) == (("out", text.encode()), 1)
+            path.unlink()
+            write.restart()
+            read.restart()
+
+
+@TEXTS
+def test_r42_bodies_go_there_and_back_also_after_a_wrong_type_and_a_restart(text: str) -> None:
+    with hooked() as hook:
+        for _ in range(2):
+            assert (
+                response(hook.ask("POST /", "Content-Type: application/json\r\nContent-Length: 1\r\n", "{"))[
+                    0
+                ]
+                == 400
+            )
+            with Rig(
+                "http_request", {"url": f"http://127.0.0.1:{hook.port}/", "method": "POST"}, effects=LOOPBACK
+            ) as rig:
+                rig.send("headers", 7)
+                rig.restart()
+                rig.net.publish("body", text)
+                request = hook.next()
+                hook.answer(request, headers=7, body=text)
+                assert hook.failure() and rig.net.drain(PATIENCE) and len(rig.failures()) == 1
+                assert [request.value["body"] or "", rig.taken()[0][1]["body"] or ""] == [text, text]
+            hook.net.close()
+            hook.start()

@@ -390,3 +390,25 @@ def test_a_graph_with_actors_is_rebuilt_from_its_network_file_and_its_manifest(t
         net.graph.plan(manifest).apply()
         net.publish("a0.temp", 2.0)
         assert net.graph.replay(copy).events[-1].value == 2.0
+
+
+def test_a_constant_can_be_a_dataclass() -> None:
+    with Rig("constant", {"value": Reading(2.0)}, types={"out": Reading}) as rig:
+        rig.send("trigger", 0)
+        assert rig.taken() == [("out", Reading(2.0))]
+
+
+def test_r13_two_python_actors_behind_a_native_one_never_freeze() -> None:
+    for _ in range(20):
+        with Graph() as graph, chain(graph, template("absolute")) as net:
+            for name in ("left", "right"):
+                net.add(name, read, run="thread")
+                net.connect("a0.out", f"{name}.temp")
+            net.start()
+            for number in range(300):
+                net.publish("a0.in", number)
+            assert net.drain(PATIENCE)
+            assert [graph.flow.published(net.route(f"{name}.out")) for name in ("left", "right")] == [
+                300,
+                300,
+            ]

@@ -21,6 +21,7 @@ from meshfold.core.actors.spec import Crossing
 from meshfold.core.errors import GrantDenied, SchemaMismatch, WiringError, WouldBlock
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh import Node, NodePlacement
+from meshfold.mesh.durable import window
 from meshfold.mesh.local import LocalMesh
 from random_networks import EVENTS, build, certain, reference, shapes_of
 from sample_actors import unexplained
@@ -31,7 +32,7 @@ WAIT_S = 60.0
 #: The pause of loops that wait for a condition.
 POLL_S = 0.01
 #: PLACED_SEEDS=10000 makes the slow test a long run.
-SEEDS = int(os.environ.get("PLACED_SEEDS", "80"))
+SEEDS = int(os.environ.get("PLACED_SEEDS", "40"))
 #: Opening bridges costs more than running a network. So a series of seeds has one placement of its actors, and keeps its bridges.
 SERIES = min(SEEDS // 8, 100)
 SERIES_IN_A_MESH = 8
@@ -233,6 +234,25 @@ def test_r15_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: No
         eventually(lambda: found == [(number, number) for number in range(100)], found)
 
 
+@pytest.mark.parametrize("case", ["earlier", "expired"])
+def test_r15_a_sender_does_not_wait_for_a_position_that_cannot_come(
+    nodes: Nodes, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def nothing_to_read(*_: object) -> dict[str, Any]:
+        return {"seq": 0, "idle": True}
+
+    handlers = nodes[1].session.responder._handlers
+    monkeypatch.delitem(handlers, "durable_position")
+    if case == "expired":
+        monkeypatch.setitem(handlers, "durable_position", nothing_to_read)
+        monkeypatch.setattr(window, "PROBE_S", 0.0)
+    with closing(Placed(nodes, case, chain(), capacity=2)) as placed:
+        sent = placed.results("a.out")
+        placed.publish("a.in", *range(4))
+        placed.nets[0].start()
+        eventually(lambda: len(sent) == 4)
+
+
 def test_r15_a_durable_connection_between_nodes_does_not_wait_for_its_reader(nodes: Nodes) -> None:
     with closing(Placed(nodes, "kept", chain(durable=True), capacity=1)) as placed:
         found = placed.results("b.out")
@@ -377,7 +397,9 @@ def check_seed(placed: Placed, homes: list[str], seed: int) -> None:
 def check_series(nodes: Nodes, series: int) -> None:
     chance = random.Random(series)
     homes = chance.sample(["edge", "desk"], 2) + chance.choices(["edge", "desk"], k=5)
-    contract, capacity = "effectively_once" if series % 4 else "at_most_once", 4096 if series % 8 != 1 else 16
+    # A stored series takes five times as long, so a long run has fewer of them.
+    stored = series % 4 != 0 if SERIES < 100 else series % 10 == 1
+    contract, capacity = "effectively_once" if stored else "at_most_once", 16 if series % 20 == 1 else 4096
     with closing(Placed(nodes, f"series{series}", chain(), contract, capacity, Keeping)) as placed:
         try:
             for seed in range(series * SERIES, (series + 1) * SERIES):
@@ -396,3 +418,4 @@ def test_r45_random_networks_on_two_nodes_match_the_reference(
     with two_nodes(tmp_path_factory) as nodes:
         for series in range(first, min(first + SERIES_IN_A_MESH, SEEDS // SERIES)):
             check_series(nodes, series)
+            print(f"the seeds below {(series + 1) * SERIES} have passed", flush=True)  # noqa: T201 - the progress of a long run

@@ -75,7 +75,7 @@ pub enum Step {
 
 impl Expr {
     /// Compile the JSON form: a literal, `{"value": true}`, `{"field": [...]}`, `{"key": true}`, `{"time": true}`,
-    /// `{"op": "+", "args": [...]}`, or `{"float": "inf"}` for a float that JSON cannot represent. The short
+    /// `{"op": "+", "args": [...]}`, or `{"float": "inf"}` and `{"bytes": [0]}` for what JSON lacks. The short
     /// form of an operation, `["+", ...]`, takes one level of JSON instead of two.
     pub fn compile(form: &Config) -> Result<Self, BuildError> {
         Self::nested(form, 0)
@@ -107,6 +107,10 @@ impl Expr {
             Some(("float", Config::String(text))) => {
                 let float = text.parse().map(|float| Self::Literal(Value::Float(float)));
                 return float.or_else(|_| wrong(&format!("the float {text}")));
+            }
+            Some(("bytes", list)) => {
+                let bytes: Vec<u8> = crate::operator::config(list)?;
+                return Ok(Self::Literal(Value::Bytes(bytes.into())));
             }
             Some(("field", Config::Array(path))) if !path.is_empty() => {
                 let steps: Option<Vec<_>> = path.iter().map(step).collect();

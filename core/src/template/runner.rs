@@ -253,7 +253,7 @@ impl Runner {
         match verdict {
             Verdict::Stop => first.failures = 0,
             Verdict::Retry(at) if at > now => {
-                self.failed.pause = Some((at, at.saturating_sub(now)))
+                self.failed.pause = Some((at, at.saturating_sub(now)));
             }
             Verdict::Return if self.failed.pause.is_some() => {}
             Verdict::Retry(_) | Verdict::Return => self.catch_up(now, out),

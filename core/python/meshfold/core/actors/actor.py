@@ -159,6 +159,9 @@ class Actor:
     def on_drain(self, tick: Tick[Any]) -> Awaitable[None] | None:
         """Emit what the actor has collected, because the network drains. The tick has no inputs and needs no `done`."""
 
+    def check_effects(self) -> None:
+        """Raise `EffectDenied` if `config` needs what `effects` does not allow. Called before anything is installed."""
+
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
         """Return the ports by name: those of the class. Override it if they depend on `config`, which is set by now."""
         return {**ports_of(type(self), In), **ports_of(type(self), Out)}

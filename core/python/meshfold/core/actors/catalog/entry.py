@@ -6,7 +6,7 @@ import copy
 import inspect
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -135,6 +135,8 @@ def _plain(given: Any, item: str, depth: int = 0) -> Any:
     match given:
         case None | int() | float() | str():
             return given if plain_scalar(given) is None else plain_scalar(given)
+        case bytes():
+            return given
         case Expr():
             return given.text
         case os.PathLike():
@@ -143,6 +145,8 @@ def _plain(given: Any, item: str, depth: int = 0) -> Any:
             return [_plain(one, item, depth + 1) for one in given]
         case Mapping() if depth < _DEPTH_MAX and all(isinstance(name, str) for name in given):
             return {name: _plain(one, item, depth + 1) for name, one in given.items()}
+        case _ if depth < _DEPTH_MAX and is_dataclass(type(given)):
+            return _plain({own.name: getattr(given, own.name) for own in fields(given)}, item, depth)
         case _ if plain_scalar(given) is not None:
             return plain_scalar(given)
         case _:

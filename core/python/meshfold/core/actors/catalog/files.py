@@ -20,6 +20,8 @@ from meshfold.core.actors.streams.reader import ByteStream
 from meshfold.core.schema.codec import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from meshfold.core.actors.tick import Tick
 
 __all__ = ("ReadFile", "WriteFile")
@@ -51,7 +53,7 @@ class ReadFile(Actor):
         path: str | None = None
         bytes_max: Size = VALUE_BYTES_MAX
 
-    def start(self, tick: Tick[None]) -> None:
+    def check_effects(self) -> None:
         """Refuse to start if the file is not allowed."""
         if self.config.path is not None:
             (self.effects or Effects()).check_path(self.config.path)
@@ -103,11 +105,17 @@ class WriteFile(Actor):
         self._open: dict[bytes, tuple[Draft, int]] = {}
         self._ended: deque[bytes] = deque(maxlen=_ENDED_MAX)
 
+    def check_effects(self) -> None:
+        """Refuse to start if the file is not allowed."""
+        self._path()
+
+    def _path(self) -> Path:
+        return (self.effects or Effects()).check_path(self.config.path)
+
     def start(self, tick: Tick[None]) -> None:
-        """Refuse to start if the file is not allowed, and repair it after a crash."""
-        path = (self.effects or Effects()).check_path(self.config.path)
+        """Repair the file after a crash."""
         if self.config.append:
-            repair(path)
+            repair(self._path())
 
     def stop(self) -> None:
         """Remove the drafts of unfinished streams. Their next frame is a failure."""
@@ -125,9 +133,7 @@ class WriteFile(Actor):
             return self._finish(tick, draft)
 
     def _draft(self) -> Draft:
-        return Draft(
-            (self.effects or Effects()).check_path(self.config.path), make_folders=self.config.make_folders
-        )
+        return Draft(self._path(), make_folders=self.config.make_folders)
 
     def _finish(self, tick: Tick[None], draft: Draft) -> None:
         size = draft.append() if self.config.append else draft.replace()

@@ -76,7 +76,7 @@ class HttpRequest(Actor):
 
         headers: dict[str, str] = field(default_factory=dict[str, str])
 
-    def start(self, tick: Tick[State]) -> None:
+    def check_effects(self) -> None:
         """Refuse to start if the server is not allowed."""
         (self.effects or Effects()).check_url(self.config.url)
 
@@ -154,6 +154,10 @@ class HttpListen(Actor):
     address = Out[str](port_type("address", "text"))
     Config = Listening
     _server: Server | None = None
+
+    def check_effects(self) -> None:
+        """Refuse to start if the address is not allowed."""
+        (self.effects or Effects()).check_listen(self.config.listen)
 
     def start(self, tick: Tick[None]) -> None:
         """Begin to listen."""

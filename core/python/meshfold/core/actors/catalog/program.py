@@ -74,7 +74,7 @@ def record(fields: Mapping[str, object]) -> Expr:
 
 
 def data(constant: object) -> Expr:
-    """Return the expression for a constant, which may be a list or an object.
+    """Return the expression for a constant, which may be bytes, a list or an object.
 
     :raises ValueError: if a list or an object contains NaN or an infinity
     """
@@ -82,7 +82,7 @@ def data(constant: object) -> Expr:
         return call(
             "from_json", json.dumps(constant, allow_nan=False, separators=(",", ":"), ensure_ascii=False)
         )
-    return Expr(form_of(constant))
+    return Expr({"bytes": [*constant]} if isinstance(constant, bytes) else form_of(constant))
 
 
 def named_outputs(first: Mapping[str, str], then: Mapping[str, str]) -> dict[str, str]:

@@ -35,6 +35,7 @@ _WORDS: Final[dict[type, str]] = {
     int: "int",
     float: "float",
     str: "text",
+    bytes: "bytes",
     list: "list",
     dict: "object",
 }
@@ -73,14 +74,17 @@ def _filled(template: str) -> Expr:
 
 @native("trigger pulse", "out value", value={"mode": "eco"})
 def constant(value_: Any, once: bool = True) -> Program:
-    """Emits a value for the first trigger, or without `once` for each.
+    """Emits a value for the first trigger, or without `once` for each. It can be bytes, a dataclass, or any value of JSON.
 
     If nothing is connected to `trigger`, it emits at the start. A restart repeats that only with another value.
     """
     outputs = {"out": _WORDS.get(type(value_), "value")}
     return formulas(
         data(value_),
-        settings={"once": once, "version": zlib.crc32(json.dumps(value_, sort_keys=True).encode())},
+        settings={
+            "once": once,
+            "version": zlib.crc32(json.dumps(value_, sort_keys=True, default=repr).encode()),
+        },
         unwired={"at_start": True},
         outputs=outputs,
     )

@@ -191,6 +191,9 @@ class Runtime:
 
     def _check(self, topology: Topology, members: dict[str, Member]) -> None:
         topology.schemas()
+        for name, member in members.items():
+            if name not in self.actors or self.actors[name].member is not member:
+                member.actor.check_effects()
         if self._placement is not None:
             self._placement.check(
                 self._graph, self._host.network, self._crossings(topology), self.store is not None
