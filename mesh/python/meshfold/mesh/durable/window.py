@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from meshfold._native import between_turns
@@ -17,6 +18,7 @@ from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.bridge import Bridge
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Identity
 
 __all__ = ("ReaderWindow",)
 
@@ -34,15 +36,22 @@ PROBE_S: Final = 10.0
 class ReaderWindow:
     """Makes producers of a route wait while `capacity` of its events have not entered the graph of a reader.
 
+    :param find: asks the voters for the reader, if this node has not heard of it
     :param share: the bridge that stores the route
     :param reader: the name of the reading node
     """
 
     def __init__(
-        self, runtime: Runtime, requester: Requester, share: Bridge, reader: str, capacity: int
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        find: Callable[[], Awaitable[Identity | None]],
+        share: Bridge,
+        reader: str,
+        capacity: int,
     ) -> None:
         self._runtime, self._requester, self._share = runtime, requester, share
-        self._reader, self._capacity = reader, capacity
+        self._find, self._reader, self._capacity = find, reader, capacity
         self._problem = f"window {share.route.address} {reader}"
         self._job: asyncio.Task[None] | None = None
         self._frozen = False
@@ -95,7 +104,7 @@ class ReaderWindow:
         identity = runtime.directory.by_name(self._reader, runtime.book.policy.revoked)
         query = {"route": route.address, "incarnation": runtime.graph.incarnation.hex()}
         try:
-            if identity is not None:
+            if identity := identity or await self._find():
                 answer = await self._requester.ask(identity, "durable_position", query, ASK_S)
         except ConfigError:
             # An earlier version does not know the query, and gives no backpressure.

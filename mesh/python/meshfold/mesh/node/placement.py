@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold.core import Route
@@ -136,7 +137,12 @@ class NodePlacement:
             if r.schema.id == FRAMES.id:
                 most = min(most, CREDIT_CLASSES["bulk_payload"].envelopes)
             self._windows[r, reader] = ReaderWindow(
-                session.runtime, session.requester, self._bridges[r, True, False], reader, most
+                session.runtime,
+                session.requester,
+                partial(session.discovery.find, name=reader),
+                self._bridges[r, True, False],
+                reader,
+                most,
             )
 
     def save(self) -> None:
