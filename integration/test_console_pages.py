@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from meshfold.core import Schema, route
+from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.security import Capability
 from playwright.async_api import Browser, Page, expect
 from sample_plant import Plant, celsius, running_plant
 from screenshots import CHROMIUM, WAIT_MS, chromium, visit
@@ -117,6 +118,18 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
     page.once("dialog", lambda dialog: dialog.accept())
     await page.get_by_role("button", name="Revoke").first.click()
     await expect(page.locator("main")).to_contain_text("revoked")
+
+
+async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Plant) -> None:
+    jobs = route("packer", "in", "boxes", schema=Schema.int())
+    plant.mesh.grant("packer", Capability(Action.OWN, "state.internal.work.packing.>"))
+    async with plant.mesh.node("packer") as packer:
+        packer.share(jobs, contract="at_least_once")
+        packer.graph.publish_many(jobs, [1, 2, 3])
+        packer.queue("packing", jobs, lease=30.0)
+        await visit(page, f"{page.url.partition('#')[0]}#/health/")
+        cells = page.locator("table", has_text="Dead letters").locator("td")
+        await expect(cells).to_have_text(["packing", "queue", "packer", "3", "0", "3", "0"])
 
 
 async def test_the_map_shows_a_linked_site_with_its_traffic(page: Page) -> None:
