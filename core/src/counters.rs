@@ -46,19 +46,31 @@ pub const LEDGER_ROWS_MAX: usize = 256;
 
 impl Ledger {
     /// Return the counters of one producer's incarnation.
+    #[inline]
     pub fn row(&mut self, producer: Tag, incarnation: Tag) -> &mut Counters {
         let key = (producer, incarnation);
         // The newest row is the last. With a single producer, this search takes one step.
         let found = self.rows.iter().rposition(|row| row.0 == key);
-        let index = found.unwrap_or_else(|| {
-            if self.rows.len() >= LEDGER_ROWS_MAX {
-                let oldest = self.rows.remove(0).1;
-                add(&mut self.rows[0].1, &oldest);
-            }
-            self.rows.push((key, Counters::default()));
-            self.rows.len() - 1
-        });
+        let index = found.unwrap_or_else(|| self.add_row(key));
         &mut self.rows[index].1
+    }
+
+    #[cold]
+    fn add_row(&mut self, key: (Tag, Tag)) -> usize {
+        if self.rows.len() >= LEDGER_ROWS_MAX {
+            let oldest = self.rows.remove(0).1;
+            add(&mut self.rows[0].1, &oldest);
+        }
+        // Most edges never have a second row.
+        self.rows.reserve_exact(1);
+        self.rows.push((key, Counters::default()));
+        self.rows.len() - 1
+    }
+
+    /// The pending events of all rows.
+    #[inline]
+    pub fn pending(&self) -> u64 {
+        self.rows.iter().map(|(_, row)| row.pending).sum()
     }
 
     /// Count all pending events as dropped.

@@ -13,6 +13,7 @@ use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::batch::BatchError;
+use crate::brief::Brief;
 use crate::counters::Ledger;
 use crate::event::{Event, EventId, Tag};
 use crate::ids::IdMap;
@@ -28,6 +29,7 @@ use bound::Bound;
 use credit::Reservation;
 use defer::Deferred;
 use held::Held;
+use history::History;
 use newest::Newest;
 use path::Reach;
 use turn::{Arrival, Work};
@@ -41,6 +43,7 @@ mod credit;
 mod defer;
 mod ephemeral;
 mod held;
+mod history;
 mod install;
 mod mail;
 mod make;
@@ -52,6 +55,7 @@ mod run;
 mod templates;
 mod transcript;
 mod turn;
+mod unread;
 mod vectorized;
 mod waiting;
 
@@ -140,6 +144,12 @@ pub enum Kind {
     Mail(Box<Mail>),
 }
 
+impl Kind {
+    fn needs_events(&self) -> bool {
+        !matches!(self, Self::Port(..) | Self::Forward(..))
+    }
+}
+
 /// An edge with its counters.
 #[allow(missing_debug_implementations, reason = "a mailbox may be large")]
 pub struct Edge {
@@ -177,7 +187,7 @@ struct Route {
     rank: u32,
     next_seq: u64,
     next_link: u64,
-    history: VecDeque<Arc<Event>>,
+    history: History,
     history_max: usize,
     history_bytes_max: usize,
     history_bytes: usize,
@@ -187,6 +197,8 @@ struct Route {
     edges: Vec<u32>,
     /// Number of edges that are not direct observers.
     others: usize,
+    /// Number of edges that need events: all but those of nodes and connections.
+    readers: usize,
     /// Nodes and connections that write the route.
     writers: Vec<u32>,
     tracks: Vec<Track>,
@@ -349,7 +361,7 @@ impl Engine {
             rank: 0,
             next_seq: 1,
             next_link: 1,
-            history: VecDeque::new(),
+            history: History::default(),
             history_max: HISTORY_DEFAULT,
             history_bytes_max: usize::MAX,
             history_bytes: 0,
@@ -357,6 +369,7 @@ impl Engine {
             newest: None,
             edges: Vec::new(),
             others: 0,
+            readers: 0,
             writers: Vec::new(),
             tracks: Vec::new(),
             owners: 0,
@@ -510,11 +523,14 @@ impl Engine {
         Ok(event)
     }
 
-    /// Number an event for `Path::Turn` and start its turn. Call `step` next.
-    pub fn publish_plain(&mut self, route: usize, payload: Payload, now: Moment) -> Arc<Event> {
+    /// Number an event for `Path::Turn` and start its turn. Call `reserve` before, and `step` next.
+    pub fn publish_plain(&mut self, route: usize, payload: Payload, now: Moment) -> Event {
         self.read_clocks(now);
         let event = self.make_plain(route, Some(payload), now);
-        self.arrive(route, &event);
+        match Brief::published(&event) {
+            Some(brief) => self.arrive_brief(route, brief, true),
+            None => self.arrive(route, &Arc::new(event.clone())),
+        }
         event
     }
 
@@ -523,7 +539,7 @@ impl Engine {
     /// The caller must call these observers (see `edges_of`) and end the event's span before it uses the engine again.
     /// No turn is needed.
     pub fn publish_direct(&mut self, route: usize, payload: Payload, now: Moment) -> Arc<Event> {
-        let event = self.make_plain(route, Some(payload), now);
+        let event = Arc::new(self.make_plain(route, Some(payload), now));
         self.record(&event);
         self.note(&event);
         let r = &mut self.routes[route];
@@ -582,7 +598,7 @@ impl Engine {
         r.next_link = r.next_link.max(event.seq_link + 1);
         r.note_newest(&event);
         r.history_bytes += event.payload.as_ref().map_or(0, |p| p.len());
-        r.history.push_back(event);
+        r.history.events_mut().push_back(event);
         trim(r, None);
     }
 
@@ -593,18 +609,17 @@ impl Engine {
     }
 }
 
+#[inline]
 fn trim(route: &mut Route, now: Option<i64>) {
-    while let Some(oldest) = route.history.front() {
-        let too_old =
-            now.is_some_and(|now| now.saturating_sub(oldest.ingest) > route.history_age_max);
+    while let Some(since) = route.history.since() {
+        let too_old = now.is_some_and(|now| now.saturating_sub(since) > route.history_age_max);
         if route.history.len() <= route.history_max
             && route.history_bytes <= route.history_bytes_max
             && !too_old
         {
             break;
         }
-        route.history_bytes -= oldest.payload.as_ref().map_or(0, |p| p.len());
-        route.history.pop_front();
+        route.history_bytes -= route.history.evict();
     }
 }
 

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod batch;
+pub mod brief;
 pub mod counters;
 pub mod engine;
 pub mod event;

@@ -97,7 +97,8 @@ pub(crate) enum Run {
 
 pub(crate) struct Stage {
     pub(crate) kind: String,
-    pub(crate) with: Config,
+    /// The configuration as JSON.
+    pub(crate) with: Box<str>,
     pub(crate) run: Run,
     /// Whether the stage may wait for time.
     pub(crate) timed: bool,
@@ -203,7 +204,7 @@ impl Node {
             let takes_events = matches!(&run, Run::Native(operator) if operator.takes_events());
             stages.push(Stage {
                 kind: stage.kind.clone(),
-                with: stage.with.clone(),
+                with: stage.with.to_string().into(),
                 run,
                 timed,
                 takes_events,

@@ -33,6 +33,7 @@ impl Payload {
     }
 
     /// Create the payload of a number, which has eight bytes.
+    #[inline]
     pub fn eight(bytes: [u8; 8]) -> Self {
         let mut data = [0; INLINE_BYTES];
         data[..8].copy_from_slice(&bytes);
@@ -48,6 +49,7 @@ impl Payload {
 impl Deref for Payload {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         match &self.0 {
             Bytes::Inline(len, data) => &data[..usize::from(*len)],

@@ -9,11 +9,13 @@ pub fn bit(name: &str) -> Option<u64> {
 }
 
 /// Join two sets of taints. Commutative, associative and idempotent. The empty set is the identity.
+#[inline]
 pub fn join(a: u64, b: u64) -> u64 {
     normalize(a | b)
 }
 
 /// Remove the perfect value of each domain that has a worse one, and unknown bits.
+#[inline]
 pub fn normalize(taints: u64) -> u64 {
     if taints == 0 {
         return 0;

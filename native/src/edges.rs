@@ -88,7 +88,7 @@ pub(crate) fn attach_forward(
         py,
         from,
         name,
-        "connect",
+        meshfold_core::brief::CONNECT,
         Kind::Forward(to, propagate),
         false,
         None,

@@ -12,6 +12,7 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 
+use crate::actors::SpareTick;
 use crate::alarm::Wakeup;
 use crate::callbacks::Callback;
 use crate::clock::Clock;
@@ -40,14 +41,15 @@ pub(crate) struct State {
     /// The callbacks of edges and nodes.
     pub(crate) callbacks: IdMap<Arc<Callback>>,
     pub(crate) readers: Vec<Option<Readers>>,
-    /// Number of threads that wait for `changed`.
-    pub(crate) sleepers: usize,
+    /// Whether a thread has begun to wait for `changed` since the last turn signalled it.
+    pub(crate) sleepers: bool,
     /// Whether a function is called with each failure.
     pub(crate) tells: bool,
     pub(crate) threads: Threads,
     /// The process in which the current incarnation started.
     pub(crate) process: u64,
     pub(crate) spare: Spare,
+    pub(crate) spare_tick: SpareTick,
 }
 
 impl State {
@@ -143,11 +145,13 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl GraphBase {
     /// Lock the state after working on all deferred events. Use this to read or change the graph.
+    #[inline]
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.settled(self.unsettled())
     }
 
     /// Lock the state without working on deferred events. Use this only to defer another event.
+    #[inline]
     pub(crate) fn unsettled(&self) -> MutexGuard<'_, State> {
         let mut state = locked(&self.state);
         if state.process != process() {
@@ -241,11 +245,12 @@ impl GraphBase {
                 paused: false,
                 callbacks: IdMap::default(),
                 readers: Vec::new(),
-                sleepers: 0,
+                sleepers: false,
                 tells: false,
                 threads: Threads::default(),
                 process: process(),
                 spare: Spare::default(),
+                spare_tick: SpareTick::default(),
             }),
             forked: AtomicBool::new(false),
             changed: Condvar::new(),

@@ -48,8 +48,8 @@ mod writes;
 mod _native {
     #[pymodule_export]
     use crate::actors::{
-        StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed, redrive_operator,
-        unpack_event, wait_idle, wait_room, waiting_in,
+        Leases, StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed,
+        redrive_operator, unpack_event, wait_idle, wait_room, waiting_in,
     };
     #[pymodule_export]
     use crate::alarm::{Alarm, alarm_of, begin, now_ns, on_timed};
@@ -138,4 +138,9 @@ mod _native {
     const NAMELESS: &[u8] = &meshfold_core::event::NAMELESS;
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+    #[pymodule_init]
+    fn init(module: &pyo3::Bound<'_, pyo3::types::PyModule>) -> pyo3::PyResult<()> {
+        crate::actors::define_done(module.py())
+    }
 }

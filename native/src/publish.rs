@@ -79,7 +79,9 @@ impl GraphBase {
                 0 => state.engine.path_of(index, Intake::Value, now.steady),
                 _ => Path::Queue,
             };
-            if path != Path::Queue {
+            if path == Path::Direct
+                || (path == Path::Turn && state.engine.reserve(index, payload.len(), now.steady))
+            {
                 let home = r.clone().unbind();
                 if path == Path::Direct {
                     let inner = state.engine.publish_direct(index, payload, now);
@@ -89,15 +91,15 @@ impl GraphBase {
                 }
                 let inner = state.engine.publish_plain(index, payload, now);
                 let waits = !state.tells && state.engine.allow_deferring(index);
+                let taken = state.spare.take(py, Event::with_value(inner, home, keep));
                 self.turn(py, state, None)?;
                 // If the turn called a function, that may have settled the route. So ask again.
-                let mut state = self.unsettled();
-                if waits && state.owner == 0 && state.engine.idle() {
+                if let Some(mut state) = waits.then(|| self.unsettled())
+                    && state.owner == 0
+                    && state.engine.idle()
+                {
                     state.engine.allow_deferring(index);
                 }
-                let inner = Arc::unwrap_or_clone(inner);
-                let taken = state.spare.take(py, Event::with_value(inner, home, keep));
-                drop(state);
                 return self.object_of(py, taken);
             }
         }
@@ -227,7 +229,7 @@ impl GraphBase {
             state.engine.tracer.tick(now);
         }
         state.engine.tracer.finish();
-        if state.engine.idle() && state.sleepers == 0 && interrupted.is_none() && !self.waits() {
+        if state.engine.idle() && !state.sleepers && interrupted.is_none() && !self.waits() {
             state.owner = 0;
             if !waits && !state.tells && !state.engine.looked() {
                 state.engine.allow_deferring(route);

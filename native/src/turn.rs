@@ -160,7 +160,7 @@ impl GraphBase {
         if state.engine.resume_held() && state.owner == 0 {
             return self.turn(py, state, None);
         }
-        let sleepers = state.sleepers > 0;
+        let sleepers = std::mem::take(&mut state.sleepers);
         drop(state);
         if sleepers {
             self.changed.notify_all();
@@ -181,10 +181,10 @@ impl GraphBase {
 
     /// Run the turn to its end. Exceptions that are not an `Exception`, such as `KeyboardInterrupt`, are raised after
     /// it.
-    pub(crate) fn turn(
-        &self,
+    pub(crate) fn turn<'a>(
+        &'a self,
         py: Python<'_>,
-        state: MutexGuard<'_, State>,
+        state: MutexGuard<'a, State>,
         mut interrupted: Option<PyErr>,
     ) -> PyResult<()> {
         let mut held = Some(state);
@@ -201,9 +201,17 @@ impl GraphBase {
             }
             let step = state.engine.step();
             traced = state.engine.tracer.is_open();
-            state.owner = if matches!(step, Step::Idle) { 0 } else { me() };
+            if let Step::Idle = step {
+                return self.end_turn(py, state, interrupted);
+            }
+            state.owner = me();
+            if let Step::Tick(id, inputs) = &step {
+                let state = self.run_tick(py, state, (*id, inputs), &mut interrupted);
+                held = self.keep_lock(state);
+                continue;
+            }
             let room = state.engine.room() > 0;
-            let sleepers = state.sleepers > 0;
+            let sleepers = matches!(step, Step::Ready(_)) && std::mem::take(&mut state.sleepers);
             let (callback, route) = match &step {
                 Step::Ready(id) | Step::Spill(id, _) | Step::Refill(id) => {
                     (state.callback(*id), None)
@@ -211,23 +219,11 @@ impl GraphBase {
                 Step::Observe(id, event) => (state.callback(*id), state.route_of(py, event)),
                 Step::Apply(call) => (state.callback(call.node), None),
                 Step::ApplyRun(call) => (state.callback(call.node), None),
-                Step::Failed(..) | Step::Idle => (None, None),
+                Step::Failed(..) | Step::Tick(..) | Step::Idle => (None, None),
             };
-            let due = state.engine.due();
             drop(state);
             match step {
-                Step::Idle => {
-                    if sleepers {
-                        self.changed.notify_all();
-                    }
-                    if due < i64::MAX {
-                        let result = self.ring_at(py, due);
-                        self.note(py, 0, result, &mut interrupted);
-                    }
-                    self.deferred_drops.empty();
-                    self.wake_waiting(py, &mut interrupted);
-                    return interrupted.map_or(Ok(()), Err);
-                }
+                Step::Idle | Step::Tick(..) => {}
                 Step::Ready(edge) => {
                     if sleepers {
                         self.changed.notify_all();
@@ -287,24 +283,40 @@ impl GraphBase {
         }
     }
 
+    /// Give up the turn, and wake those who wait for its end.
+    #[inline]
+    fn end_turn(
+        &self,
+        py: Python<'_>,
+        mut state: MutexGuard<'_, State>,
+        mut interrupted: Option<PyErr>,
+    ) -> PyResult<()> {
+        state.owner = 0;
+        let (sleepers, due) = (std::mem::take(&mut state.sleepers), state.engine.due());
+        drop(state);
+        if sleepers {
+            self.changed.notify_all();
+        }
+        if due < i64::MAX {
+            let result = self.ring_at(py, due);
+            self.note(py, 0, result, &mut interrupted);
+        }
+        self.deferred_drops.empty();
+        self.wake_waiting(py, &mut interrupted);
+        interrupted.map_or(Ok(()), Err)
+    }
+
     /// Run a callback for the engine. Returns the lock if the next step can continue with it.
     fn apply(
         &self,
         py: Python<'_>,
         callback: Option<Arc<Callback>>,
-        mut call: Call,
+        call: Call,
         interrupted: &mut Option<PyErr>,
     ) -> Option<MutexGuard<'_, State>> {
-        let mut results = Vec::new();
         let outcome = match callback.as_deref() {
             Some(Callback::Node(functions)) => {
-                let result = match functions.step() {
-                    Some(step) => self.tick(step.bind(py), &mut call).map(|made| {
-                        results = made;
-                        Outcome::Discard
-                    }),
-                    None => functions.run(py, self, call.function, &call.item.value),
-                };
+                let result = functions.run(py, self, call.function, &call.item.value);
                 outcome_of(py, result, interrupted)
             }
             _ => Outcome::Discard,
@@ -312,11 +324,12 @@ impl GraphBase {
         // This may be the last reference, so drop it before taking the lock.
         drop(callback);
         let mut state = self.state();
-        if results.is_empty() {
-            state.engine.resume(call, outcome);
-        } else {
-            state.engine.resume_tick(call, results);
-        }
+        state.engine.resume(call, outcome);
+        self.keep_lock(state)
+    }
+
+    /// Return the lock if the next step can continue with it.
+    fn keep_lock<'a>(&self, state: MutexGuard<'a, State>) -> Option<MutexGuard<'a, State>> {
         // A clock written in Python must be read without the lock.
         if self.deferred_drops.is_empty() && !state.engine.tracer.is_open() {
             return Some(state);

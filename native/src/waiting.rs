@@ -62,11 +62,9 @@ impl GraphBase {
         mut state: MutexGuard<'a, State>,
         most: Duration,
     ) -> MutexGuard<'a, State> {
-        state.sleepers += 1;
+        state.sleepers = true;
         let waited = self.changed.wait_timeout(state, most);
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        state.sleepers -= 1;
-        state
+        waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }
 

@@ -4,12 +4,15 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::{Call, Engine};
+use super::Engine;
+use super::turn::Timing;
+use crate::brief::related;
+use crate::event::EventId;
 use crate::node::Node;
-use crate::operator::inbox::{Cause, Emit, Inbox};
+use crate::operator::inbox::{Cause, Emit, Inbox, Verdict};
+use crate::operator::inputs::Inputs;
 use crate::operator::{Fate, Move, Operator};
 use crate::registry::DropReason;
-use crate::value::Value;
 
 /// Actors that have results.
 #[derive(Default)]
@@ -30,7 +33,8 @@ impl Senders {
 }
 
 impl Node {
-    fn inbox(&mut self) -> Option<&mut Inbox> {
+    #[inline]
+    pub(super) fn inbox(&mut self) -> Option<&mut Inbox> {
         self.operator(0)?.inbox()
     }
 
@@ -51,6 +55,7 @@ impl Node {
 
 impl Engine {
     /// Return the inbox of an actor. Call `attend` after every change but `lease`.
+    #[inline]
     pub fn inbox(&mut self, id: u32) -> Option<&mut Inbox> {
         self.nodes.get_mut(&id)?.inbox()
     }
@@ -79,17 +84,51 @@ impl Engine {
             return;
         }
         while let Some((port, event)) = self.inbox(id).and_then(|inbox| inbox.completed.pop()) {
-            let edge = self.nodes[&id].inputs[port].0;
-            self.account(
-                id,
-                Move {
-                    edge,
-                    id: event,
-                    what: Fate::Released,
-                },
-            );
+            self.acknowledge(id, port, event);
         }
         self.resume_held();
+    }
+
+    /// Count an event that was pending at a port as delivered.
+    fn acknowledge(&mut self, node: u32, port: usize, id: EventId) {
+        let (edge, what) = (self.nodes[&node].inputs[port].0, Fate::Released);
+        self.account(node, Move { edge, id, what });
+    }
+
+    /// Complete a leased tick, and take its results. Returns false, and only discards them, if the lease has ended.
+    /// `free`: no turn is running, and the caller runs one next.
+    pub fn complete(&mut self, id: u32, lease: u64, results: &mut Vec<Emit>, free: bool) -> bool {
+        if free && self.complete_at_once(id, lease, results).is_some() {
+            return true;
+        }
+        let (results, now) = (std::mem::take(results), self.clock);
+        let settled = self
+            .inbox(id)
+            .is_some_and(|inbox| inbox.settle(lease, Verdict::Done, results, now));
+        self.attend(id);
+        settled
+    }
+
+    /// Start the turn of the only result of a tick, if it would be the next to leave the inbox and has credit.
+    fn complete_at_once(&mut self, id: u32, lease: u64, results: &mut Vec<Emit>) -> Option<()> {
+        let ([result], true) = (&results[..], self.idle()) else {
+            return None;
+        };
+        let node = self.nodes.get_mut(&id)?;
+        let route = node.sides.get(result.output)?.2;
+        if !node.inbox()?.completes_alone(lease)
+            || !self.reserve(route, result.payload.len(), self.clock)
+        {
+            return None;
+        }
+        let mut inputs = self.inbox(id)?.pop()?;
+        if let Inputs::One(port, brief) = &mut inputs {
+            brief.ingest = self.clock;
+            self.acknowledge(id, *port, brief.id);
+        }
+        self.land_emit(id, route, &inputs, results.pop()?, true);
+        self.resume_held();
+        Some(())
     }
 
     /// Start the turn of a result that has credit. Returns false if no actor had results.
@@ -112,7 +151,11 @@ impl Engine {
                     .spend(route, result.payload.len(), self.clock)
                     .ok()
                     .flatten();
-                self.land_in_turn(id, route, result.item, result.payload, true);
+                let timing = Timing {
+                    now: true,
+                    last: true,
+                };
+                self.land_result(id, route, result.item, result.payload, timing);
                 self.senders.ready.push_back(id);
                 return true;
             }
@@ -154,7 +197,7 @@ impl Engine {
         let Some(node) = self.nodes.get_mut(&id) else {
             return 0;
         };
-        node.entered = crate::event::EventId::default();
+        node.entered = EventId::default();
         let stage = node.native().last().map_or(0, |last| last.0);
         let count = node.operator(stage).map_or(0, |operator| {
             let count = operator.redrive(discard, self.clock, &mut self.out);
@@ -166,20 +209,42 @@ impl Engine {
     }
 
     /// Publish the results of a tick that ran in the turn of its events.
-    pub fn resume_tick(&mut self, call: Call, results: Vec<Emit>) {
-        let items = std::iter::repeat_n(call.item.with(Value::None), results.len());
-        for (result, mut item) in results.into_iter().zip(items) {
-            let node = self.nodes.get(&call.node);
+    pub fn resume_tick(&mut self, id: u32, inputs: &Inputs, results: &mut Vec<Emit>) {
+        results.reverse();
+        while let Some(result) = results.pop() {
+            let node = self.nodes.get(&id);
             if let Some(&(_, _, route)) = node.and_then(|node| node.sides.get(result.output)) {
+                self.land_emit(id, route, inputs, result, results.is_empty());
+            }
+        }
+    }
+
+    /// Publish a result of a tick in the current turn.
+    fn land_emit(&mut self, id: u32, route: usize, inputs: &Inputs, result: Emit, last: bool) {
+        let own = self.next_id(route);
+        match inputs {
+            Inputs::One(_, input) if result.key.is_none() && related(&input.id, &own) => {
+                if let Some(node) = self.count_result(id, route, input.taints) {
+                    let mut brief = input.child(own, result.payload, Some(node.name.clone()));
+                    self.number(route, &mut brief);
+                    self.arrive_brief(route, brief, last);
+                }
+            }
+            _ => {
+                let mut item = inputs.origin();
                 item.key = result.key.or(item.key.take());
-                self.land_in_turn(call.node, route, item, result.payload, true);
+                self.land_result(id, route, item, result.payload, Timing { now: true, last });
             }
         }
     }
 
     /// Return one bit for each output of an actor whose declared bound these taints exceed.
     pub fn refused_outputs(&self, id: u32, taints: u64) -> u128 {
-        let sides = self.nodes.get(&id).into_iter().flat_map(|node| &node.sides);
+        let sides = self
+            .nodes
+            .get(&id)
+            .map_or(&[][..], |node| &node.sides)
+            .iter();
         let bounded = sides.filter(|side| self.routes[side.2].bound.is_declared());
         let refused = bounded.filter(|side| self.above(side.2, taints) != 0);
         refused.fold(0, |bits, side| bits | 1 << side.1)

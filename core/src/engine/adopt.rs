@@ -60,7 +60,7 @@ impl Engine {
         let waiting = self.input.iter_mut().filter(|(at, _)| *at == route);
         let newest = r.newest.iter_mut().flat_map(|newest| newest.events_mut());
         let places = newest
-            .chain(&mut r.history)
+            .chain(r.history.events_mut())
             .chain(waiting.map(|(_, event)| event));
         for (place, payload) in places.zip(payloads) {
             *place = Arc::new(Event {

@@ -76,12 +76,14 @@ impl Engine {
     }
 
     /// Return those taints that exceed the bound of a route. 0 if there are none.
+    #[inline]
     pub(super) fn above(&self, route: usize, taints: u64) -> u64 {
         let r = &self.routes[route];
         r.bound.above(taint::normalize(taints | r.marks))
     }
 
     /// Whether a result of the edge or node `by` may go to a route. If not, this counts a failure of `by`.
+    #[inline]
     pub(super) fn within(&mut self, by: u32, route: usize, taints: u64) -> bool {
         let fits = self.above(route, taints) == 0;
         if !fits {

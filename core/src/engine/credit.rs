@@ -112,6 +112,7 @@ impl super::Edge {
     }
 
     /// Return (events held, window), (bytes held, window in bytes).
+    #[inline]
     fn levels(&self) -> ((usize, usize), (usize, Option<usize>)) {
         match &self.kind {
             Kind::Queue(ring) => ((ring.waiting(), ring.capacity()), (0, None)),
@@ -125,7 +126,7 @@ impl super::Edge {
             }
             _ => {
                 let events = self.window.map_or((0, usize::MAX), |window| {
-                    (self.ledger.total().pending as usize, window)
+                    (self.ledger.pending() as usize, window)
                 });
                 (events, (0, None))
             }
@@ -263,14 +264,12 @@ impl Engine {
         if expire && let Kind::Mail(mail) = &mut edge.kind {
             mail.mailbox.expire(now);
         }
-        let row = edge.credit(gate);
-        if let Some(max) = row.bytes_max.filter(|max| bytes > *max) {
+        let ((events, capacity), (held, bytes_max)) = edge.levels();
+        if let Some(max) = bytes_max.filter(|max| bytes > *max) {
             return Err(Refused::TooLarge(gate, max));
         }
-        let fits = row.available > 0
-            && row
-                .available_bytes
-                .is_none_or(|available| bytes <= available);
+        let fits = events + edge.spent.events < capacity
+            && bytes_max.is_none_or(|max| bytes <= max.saturating_sub(held + edge.spent.bytes));
         match edge.overflow() {
             _ if fits => Ok(()),
             Some(Overflow::Reject) => Err(Refused::Rejected(gate)),
@@ -278,8 +277,31 @@ impl Engine {
         }
     }
 
-    /// Spend credit on all gates, or on none.
+    /// Spend the credit of a turn that starts now. Returns false, and does nothing, if there is none.
+    #[inline]
+    pub fn reserve(&mut self, route: usize, bytes: usize, ingest: i64) -> bool {
+        let spent = self.try_spend(route, bytes, ingest);
+        spent.map(|spent| self.turn_reserved = spent).is_ok()
+    }
+
+    /// Like `try_spend`, but a gate that rejects the event counts it.
     pub(super) fn spend(
+        &mut self,
+        route: usize,
+        bytes: usize,
+        ingest: i64,
+    ) -> Result<Option<Reservation>, Refused> {
+        let spent = self.try_spend(route, bytes, ingest);
+        if let Err(Refused::Rejected(gate)) = &spent
+            && let Some(edge) = self.edges.get_mut(gate)
+        {
+            edge.spent.rejected += 1;
+        }
+        spent
+    }
+
+    /// Spend credit on all gates, or on none.
+    fn try_spend(
         &mut self,
         route: usize,
         bytes: usize,
@@ -294,13 +316,7 @@ impl Engine {
         }
         self.now = self.now.max(ingest);
         for gate in gates.iter() {
-            let looked = self.look(*gate, bytes, true);
-            if let Err(refused) = looked {
-                if let (Refused::Rejected(_), Some(edge)) = (&refused, self.edges.get_mut(gate)) {
-                    edge.spent.rejected += 1;
-                }
-                return Err(refused);
-            }
+            self.look(*gate, bytes, true)?;
         }
         for gate in gates.iter() {
             if let Some(edge) = self.edges.get_mut(gate) {

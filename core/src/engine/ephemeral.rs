@@ -49,7 +49,7 @@ impl Engine {
                 continue;
             }
             r.expires = i64::MIN;
-            r.history.clear();
+            r.history = super::History::default();
             r.newest = None;
             r.history_bytes = 0;
             for id in r.edges.clone() {

@@ -90,6 +90,9 @@ impl Engine {
     /// Continue with everything that now has credit. Returns whether there is work to do.
     pub fn resume_held(&mut self) -> bool {
         self.senders.resume();
+        if self.held.mailboxes.is_empty() && self.held.results.is_empty() {
+            return !self.idle();
+        }
         let mailboxes = std::mem::take(&mut self.held.mailboxes);
         self.mail.extend(mailboxes);
         let routes: Vec<usize> = self.held.results.keys().copied().collect();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::turn::Arriving;
 use super::{Edge, Engine, Kind, Spent};
 use crate::counters::Ledger;
 use crate::event::Tag;
@@ -72,6 +73,7 @@ impl Engine {
         self.edges.insert(id, edge);
         let r = &mut self.routes[route];
         r.edges.push(id);
+        r.readers += usize::from(self.edges[&id].kind.needs_events());
         r.others += usize::from(!matches!(self.edges[&id].kind, Kind::Direct));
         id
     }
@@ -122,7 +124,7 @@ impl Engine {
             if input.replay {
                 let edge = self.nodes[&id].inputs[place].0;
                 for event in self.newest(routes[input.route]) {
-                    self.line_up(edge, event, true);
+                    self.line_up(edge, Arriving::Replayed(event));
                 }
             }
         }
@@ -131,8 +133,11 @@ impl Engine {
 
     /// Check that a route has at most one exclusive writer.
     fn check_exclusive(&self, node: &Node) -> Result<(), BuildError> {
+        if !node.exclusive {
+            return Ok(());
+        }
         let mut others = self.nodes.values().filter(|other| other.exclusive);
-        match others.find(|other| node.exclusive && other.sink == node.sink) {
+        match others.find(|other| other.sink == node.sink) {
             Some(other) => Err(BuildError(format!(
                 "{} already writes that route",
                 other.name
@@ -166,6 +171,7 @@ impl Engine {
         }
         let r = &mut self.routes[edge.route];
         r.edges.retain(|&other| other != id);
+        r.readers -= usize::from(edge.kind.needs_events());
         r.others -= usize::from(!matches!(edge.kind, Kind::Direct));
         self.gates -= usize::from(edge.is_gate());
         self.topology += 1;

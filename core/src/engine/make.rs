@@ -10,6 +10,7 @@ use crate::registry::LINEAGE_TRUNCATED;
 use crate::taint;
 
 impl Engine {
+    #[inline]
     pub(super) fn next_id(&self, route: usize) -> EventId {
         EventId {
             producer: self.producer,
@@ -62,12 +63,12 @@ impl Engine {
         route: usize,
         payload: Option<Payload>,
         now: Moment,
-    ) -> Arc<Event> {
+    ) -> Event {
         let own = self.next_id(route);
         let sampled = self.tracer.is_on() && self.tracer.decide(&root_trace(&own), now.steady);
         let r = &mut self.routes[route];
         r.next_seq += 1;
-        Arc::new(Event {
+        Event {
             route: own.route,
             producer: own.producer,
             incarnation: own.incarnation,
@@ -79,7 +80,7 @@ impl Engine {
             sampled,
             payload,
             extra: None,
-        })
+        }
     }
 
     /// Build the next event of a route from a result of an operator.

@@ -6,10 +6,12 @@
 //!   called at once. So are the callbacks of a chain of actors that are plain functions.
 //! - `Direct` saves the turn, too. It is used for an event with only a value, if only direct observers read the route.
 //! - `Turn` saves the input queue. It is used for an event with only a value, if the engine is idle, and the route has
-//!   no gate, declared bound, owner or time to live.
+//!   credit, and no declared bound, owner or time to live.
 //! - `Columns` saves a separate event for each value. It is used for many values at once, if only one path leads to
 //!   every route and node, and at most one place calls the caller's code.
 //! - `Queue` saves nothing and is always possible.
+//!
+//! Within a turn, routes that nobody reads pass on briefs instead of events; see `unread.rs`.
 
 use super::run::RUN_MAX;
 use super::{Engine, Kind};
@@ -92,7 +94,6 @@ impl Engine {
             && r.owners == 0
             && !r.bound.is_declared()
             && r.expires == i64::MAX
-            && (self.gates == 0 || r.others == 0)
             && self.due > now
             && self.idle();
         match plain {

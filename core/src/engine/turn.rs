@@ -7,8 +7,10 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::{Engine, Kind, Moment, RunCall};
+use crate::brief::Brief;
 use crate::event::{Event, EventId};
-use crate::node::{Run, Sink};
+use crate::node::{Node, Run, Sink};
+use crate::operator::inputs::Inputs;
 use crate::operator::{Fate, Item, MAIN, Move};
 use crate::payload::Payload;
 use crate::registry::DropReason;
@@ -26,6 +28,8 @@ pub enum Step {
     Apply(Box<Call>),
     /// Run a callback on the items of a run, then call `resume_run`.
     ApplyRun(Box<RunCall>),
+    /// Run a tick of this actor, then call `resume_tick`.
+    Tick(u32, Inputs),
     /// Wake the reader of this edge's queue, or the worker of this node.
     Ready(u32),
     /// Write this event of the edge's mailbox to disk, then call `spilled`.
@@ -69,18 +73,35 @@ pub enum Outcome {
 }
 
 pub(super) struct Work {
-    node: u32,
-    stage: usize,
-    port: usize,
-    item: Item,
+    pub(super) node: u32,
+    pub(super) stage: usize,
+    pub(super) port: usize,
+    pub(super) item: Item,
+}
+
+/// What waits to enter a node or a connection.
+pub(super) enum Arriving {
+    Event(Arc<Event>),
+    Replayed(Arc<Event>),
+    Brief(Box<Brief>),
+}
+
+/// When a result is published.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Timing {
+    /// In the current turn, even if the node has a boundary.
+    pub(super) now: bool,
+    /// No further result follows before the next step.
+    pub(super) last: bool,
 }
 
 pub(super) struct Arrival {
     rank: u32,
     order: u64,
     edge: u32,
-    event: Arc<Event>,
-    replay: bool,
+    /// The node and its input, if the edge leads to one.
+    input: Option<(u32, usize)>,
+    what: Arriving,
 }
 
 impl PartialEq for Arrival {
@@ -119,7 +140,7 @@ impl Engine {
                     return step;
                 }
             } else if let Some(arrival) = self.arrivals.pop() {
-                self.enter(&arrival);
+                self.admit_arrival(&arrival);
             } else if let Some((edge, event)) = self.spills.pop_front() {
                 return Step::Spill(edge, event);
             } else if let Some(edge) = self.wakes.pop_front() {
@@ -165,6 +186,7 @@ impl Engine {
     }
 
     /// Whether there is no work for a turn.
+    #[inline]
     pub fn idle(&self) -> bool {
         self.input.is_empty()
             && self.stack.is_empty()
@@ -209,17 +231,23 @@ impl Engine {
                 }
                 Kind::Direct => self.observers.push_back((id, event.clone(), false)),
                 Kind::Mail(_) => self.post(id, event),
-                Kind::Forward(..) | Kind::Port(..) => self.line_up(id, event.clone(), false),
+                Kind::Forward(..) | Kind::Port(..) => {
+                    self.line_up(id, Arriving::Event(event.clone()))
+                }
             }
         }
     }
 
     /// Queue an event for a node or connection, by rank.
-    pub(super) fn line_up(&mut self, id: u32, event: Arc<Event>, replay: bool) {
+    pub(super) fn line_up(&mut self, id: u32, what: Arriving) {
         let Some(edge) = self.edges.get(&id) else {
             return;
         };
-        if let Kind::Port(node, _, _, input) = edge.kind
+        let input = match edge.kind {
+            Kind::Port(node, _, _, input) => Some((node, input)),
+            _ => None,
+        };
+        if let Some((node, input)) = input
             && let Some(node) = self.nodes.get_mut(&node)
         {
             node.waiting[input] += 1;
@@ -231,8 +259,8 @@ impl Engine {
             rank,
             order,
             edge: id,
-            event,
-            replay,
+            input,
+            what,
         });
     }
 
@@ -248,29 +276,46 @@ impl Engine {
         }
     }
 
+    fn admit_arrival(&mut self, arrival: &Arrival) {
+        if let Some((node, input)) = arrival.input
+            && let Some(node) = self.nodes.get_mut(&node)
+        {
+            node.waiting[input] -= 1;
+        }
+        match &arrival.what {
+            Arriving::Event(event) => self.enter(arrival.edge, event, false),
+            Arriving::Replayed(event) => self.enter(arrival.edge, event, true),
+            Arriving::Brief(brief) => {
+                if let Some(sink) = self.enter_brief(arrival.edge, brief) {
+                    let next = self.forwarded(sink, brief);
+                    self.arrive_brief(sink, next, true);
+                }
+            }
+        }
+    }
+
     /// Pass an event to a node or a connection.
-    fn enter(&mut self, arrival: &Arrival) {
-        let Some(edge) = self.edges.get_mut(&arrival.edge) else {
+    fn enter(&mut self, by: u32, event: &Arc<Event>, replay: bool) {
+        let Some(edge) = self.edges.get_mut(&by) else {
             return;
         };
-        edge.ledger.count(&arrival.event, arrival.replay);
+        edge.ledger.count(event, replay);
         let route = edge.route;
         match edge.kind {
-            Kind::Port(id, stage, port, input) => {
+            Kind::Port(id, stage, port, _) => {
                 let Some(node) = self.nodes.get_mut(&id) else {
                     return;
                 };
-                node.waiting[input] -= 1;
-                node.entered = arrival.event.id();
+                node.entered = event.id();
                 let codec = self.routes[route].codec;
                 let value = if node.stages.get(stage).is_some_and(|at| at.takes_events) {
-                    Value::Event(arrival.event.clone(), codec, route as u32)
+                    Value::Event(event.clone(), codec, route as u32)
                 } else {
-                    Value::decode(codec, arrival.event.payload.as_ref(), route)
+                    Value::decode(codec, event.payload.as_ref(), route)
                 };
-                let from = if arrival.replay { 0 } else { arrival.edge };
-                let mut item = Item::enter(&arrival.event, value, from);
-                if arrival.replay {
+                let from = if replay { 0 } else { by };
+                let mut item = Item::enter(event, value, from);
+                if replay {
                     // The event may come from an earlier run whose clock was ahead.
                     item.ingest = item.ingest.min(self.clock);
                 }
@@ -281,25 +326,60 @@ impl Engine {
                     item,
                 });
             }
-            Kind::Forward(sink, propagate) => {
-                let item = Item::enter(&arrival.event, Value::None, 0);
-                let name = edge.label.clone();
-                // Without backpressure, an event for which the readers of the sink have no room is dropped here.
-                if !propagate && !self.has_credit(sink) {
-                    let lost = Move {
-                        edge: arrival.edge,
-                        id: arrival.event.id(),
-                        what: Fate::Dropped(DropReason::OverflowNewest),
-                    };
-                    return self.account(arrival.edge, lost);
-                }
-                if !self.within(arrival.edge, sink, item.taints) {
-                    return;
-                }
-                let event = self.derive(sink, item, arrival.event.payload.clone(), name);
-                self.arrive(sink, &event);
-            }
+            Kind::Forward(sink, propagate) => self.forward(by, (sink, propagate), event),
             Kind::Direct | Kind::Queue(_) | Kind::Mail(_) => {}
+        }
+    }
+
+    /// Publish an event on the sink of a connection.
+    pub(super) fn forward(&mut self, edge: u32, to: (usize, bool), event: &Event) {
+        if self.may_forward(edge, to, event.id(), event.taints) {
+            let (item, name) = (
+                Item::enter(event, Value::None, 0),
+                self.edges[&edge].label.clone(),
+            );
+            self.emit(to.0, item, event.payload.clone(), name, true);
+        }
+    }
+
+    /// Whether a connection can forward an event. If not, this counts the reason.
+    #[inline]
+    pub(super) fn may_forward(
+        &mut self,
+        edge: u32,
+        (sink, propagate): (usize, bool),
+        id: EventId,
+        taints: u64,
+    ) -> bool {
+        // Without backpressure, an event for which the readers of the sink have no room is dropped here.
+        if !propagate && !self.has_credit(sink) {
+            let what = Fate::Dropped(DropReason::OverflowNewest);
+            self.account(edge, Move { edge, id, what });
+            return false;
+        }
+        self.within(edge, sink, taints)
+    }
+
+    /// Number a result and let it arrive, as a brief if possible.
+    fn emit(
+        &mut self,
+        route: usize,
+        item: Item,
+        payload: Option<Payload>,
+        operator: Arc<str>,
+        last: bool,
+    ) {
+        let id = self.next_id(route);
+        match payload {
+            Some(payload) if self.is_unread(route) && Brief::fits(&item, &id) => {
+                let mut brief = Brief::derived(&item, id, payload, operator);
+                self.number(route, &mut brief);
+                self.arrive_brief(route, brief, last);
+            }
+            payload => {
+                let event = self.derive(route, item, payload, operator);
+                self.arrive(route, &event);
+            }
         }
     }
 
@@ -317,6 +397,9 @@ impl Engine {
             let operator = match &mut at.run {
                 Run::Foreign(function) => {
                     let function = Some(*function);
+                    if stage == 1 && node.inbox().is_some() {
+                        return Some(Step::Tick(id, item.into()));
+                    }
                     return Some(Step::Apply(Box::new(Call {
                         node: id,
                         stage,
@@ -438,7 +521,7 @@ impl Engine {
         if let Sink::Route(route) = node.sink
             && let Some(payload) = item.value.encode(self.routes[route].codec, route)
         {
-            self.land_encoded(id, route, item, payload);
+            self.land_encoded(id, route, item, payload, true);
             return None;
         }
         Some(Step::Apply(Box::new(Call {
@@ -452,42 +535,45 @@ impl Engine {
     /// Publish an item on a route.
     fn land(&mut self, id: u32, route: usize, item: Item) {
         match item.value.encode(self.routes[route].codec, route) {
-            Some(payload) => self.land_encoded(id, route, item, payload),
+            Some(payload) => self.land_encoded(id, route, item, payload, false),
             None => self.fail(id, "a result does not fit the schema of its route".into()),
         }
     }
 
-    fn land_encoded(&mut self, id: u32, route: usize, item: Item, payload: Payload) {
-        self.land_in_turn(id, route, item, payload, false);
+    fn land_encoded(&mut self, id: u32, route: usize, item: Item, payload: Payload, last: bool) {
+        self.land_result(id, route, item, payload, Timing { now: false, last });
     }
 
-    /// Publish a result. With `now`, it is part of the current turn even if the node has a boundary.
-    pub(super) fn land_in_turn(
+    /// Count a result of a node. Returns the node, unless the route does not take the result.
+    #[inline]
+    pub(super) fn count_result(&mut self, id: u32, route: usize, taints: u64) -> Option<&Node> {
+        if self.routes[route].expires <= self.now {
+            self.nodes.get_mut(&id)?.dropped[DropReason::Expired as usize] += 1;
+            return None;
+        }
+        if !self.within(id, route, taints) {
+            return None;
+        }
+        let node = self.nodes.get_mut(&id)?;
+        node.emitted += 1;
+        Some(node)
+    }
+
+    /// Publish a result.
+    pub(super) fn land_result(
         &mut self,
         id: u32,
         route: usize,
         item: Item,
         payload: Payload,
-        now: bool,
+        timing: Timing,
     ) {
-        let over = self.routes[route].expires <= self.now;
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.count_result(id, route, item.taints) else {
             return;
         };
-        if over {
-            node.dropped[DropReason::Expired as usize] += 1;
-            return;
-        }
-        let (name, boundary) = (node.name.clone(), node.boundary && !now);
-        if !self.within(id, route, item.taints) {
-            return;
-        }
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.emitted += 1;
-        }
-        if !boundary {
-            let event = self.derive(route, item, Some(payload), name);
-            self.arrive(route, &event);
+        let name = node.name.clone();
+        if timing.now || !node.boundary {
+            self.emit(route, item, Some(payload), name, timing.last);
         } else if !self.begin_turn(route, item, Some(payload), name) {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.dropped[DropReason::OverflowNewest as usize] += 1;
@@ -565,7 +651,9 @@ impl Engine {
         while self.next.is_none()
             && let Some(work) = self.stack.pop()
         {
-            self.next = self.work(work);
+            if let Some(step) = self.work(work) {
+                self.next = Some(step);
+            }
         }
     }
 
@@ -638,39 +726,6 @@ impl Engine {
         // An operator may have released events, and with them their credit.
         self.resume_held();
         self.due = self.deadline().unwrap_or(i64::MAX);
-    }
-}
-
-impl super::Route {
-    /// Return a retained event. If all numbers since the first are there, its position follows from its number.
-    pub(super) fn find(&self, id: EventId) -> Option<&Arc<Event>> {
-        let (first, last) = (self.history.front()?, self.history.back()?);
-        let of = |event: &Event| (event.producer, event.incarnation);
-        let one = of(first) == of(last) && self.tracks.is_empty();
-        if one && of(first) == (id.producer, id.incarnation) {
-            let back = usize::try_from(last.seq.checked_sub(id.seq)?).ok()?;
-            let place = self.history.len().checked_sub(1 + back);
-            let there = place.and_then(|place| self.history.get(place));
-            if let Some(event) = there.filter(|event| event.id() == id) {
-                return Some(event);
-            }
-            // There are no gaps, so an event before the first one is gone.
-            if last.seq - first.seq < self.history.len() as u64 {
-                return None;
-            }
-        }
-        self.history.iter().rev().find(|event| event.id() == id)
-    }
-
-    /// Add an event to the history, and remove old events by the retention of the route.
-    pub(super) fn keep(&mut self, event: &Arc<Event>) {
-        self.bound.note(event.taints);
-        if self.history_max > 0 {
-            self.note_newest(event);
-            self.history_bytes += event.payload.as_ref().map_or(0, |payload| payload.len());
-            self.history.push_back(event.clone());
-            super::trim(self, Some(event.ingest));
-        }
     }
 }
 

@@ -15,9 +15,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
+use super::inputs::Inputs;
 use super::scatter::{NUMBERED, WAYS_MAX};
-use super::tick::{Tick, inputs_of};
+use super::tick::Tick;
 use super::{BuildError, Fate, Item, Operator, Out, config, load, save};
+use crate::brief::Brief;
 use crate::event::EventId;
 use crate::payload::Payload;
 use crate::registry::DELIVERY_DUPLICATED;
@@ -97,8 +99,8 @@ pub enum Verdict {
 pub struct Entry {
     /// Why the actor has this tick.
     pub cause: Cause,
-    /// The events, as `tick` lists them, and the lineage of the results.
-    pub item: Item,
+    /// The events.
+    pub inputs: Inputs,
     /// How often the tick has failed.
     pub failures: u32,
     /// The number of the current lease. 0: none.
@@ -169,7 +171,7 @@ pub struct Inbox {
 }
 
 pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
-    let settings: Settings = config(with)?;
+    let mut settings: Settings = config(with)?;
     if settings.outputs.len() > OUTPUTS.len() {
         return Err(BuildError(format!("more than {WAYS_MAX} outputs")));
     }
@@ -182,7 +184,7 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         .unsent
         .resize_with(settings.outputs.len(), VecDeque::new);
     Ok(Box::new(Inbox {
-        tick: settings.tick.as_ref().map(Tick::new).transpose()?,
+        tick: settings.tick.take().as_ref().map(Tick::new).transpose()?,
         confirmed: if settings.stored { 0 } else { u64::MAX },
         settings,
         state,
@@ -199,18 +201,57 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
 impl Entry {
     /// The events that are pending because of this tick, as (port, id).
     fn pending(&self) -> impl Iterator<Item = (usize, EventId)> + '_ {
-        let held = inputs_of(&self.item.value)
-            .1
-            .filter(|(port, _)| self.held >> port & 1 == 1);
-        held.map(|(port, event)| (port, event.id()))
+        self.inputs
+            .ids()
+            .filter(|(port, _)| self.held >> port & 1 == 1)
     }
 }
 
 impl Inbox {
+    #[inline]
     fn add(&mut self, entry: Entry) {
         self.state.number += 1;
         let number = self.state.number;
         self.state.ticks.push_back(Entry { number, ..entry });
+    }
+
+    /// Whether ticks run in the turn of their events.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.settings.direct
+    }
+
+    /// Whether a brief is all that a tick needs.
+    #[inline]
+    pub(crate) fn takes_briefs(&self) -> bool {
+        self.taints == 0 && self.tick.as_ref().is_some_and(Tick::is_any)
+    }
+
+    /// Add the tick of a brief. The caller counts it as pending.
+    pub(crate) fn accept(&mut self, port: usize, brief: &Brief) {
+        self.add(Entry {
+            cause: Cause::Events,
+            inputs: Inputs::One(port, brief.clone()),
+            held: 1 << port,
+            ..Entry::default()
+        });
+    }
+
+    /// Whether the oldest tick has this lease and one pending brief, and its results need not wait for anything here.
+    pub(crate) fn completes_alone(&self, lease: u64) -> bool {
+        let ticks = &self.state.ticks;
+        let plain = |entry: &Entry| entry.held != 0 && matches!(entry.inputs, Inputs::One(..));
+        ticks
+            .front()
+            .is_some_and(|entry| entry.lease == lease && plain(entry))
+            && ticks.get(1).is_none_or(|next| next.results.is_none())
+            && !self.settings.stored
+            && self.unsent() == 0
+    }
+
+    /// Remove the tick that `completes_alone`.
+    #[inline]
+    pub(crate) fn pop(&mut self) -> Option<Inputs> {
+        self.state.ticks.pop_front().map(|entry| entry.inputs)
     }
 
     /// Return an item that no event caused.
@@ -226,7 +267,7 @@ impl Inbox {
         let item = self.uncaused(now, out);
         self.add(Entry {
             cause,
-            item,
+            inputs: item.into(),
             ..Entry::default()
         });
     }
@@ -305,10 +346,8 @@ impl Inbox {
             && let Some(entry) = self.state.ticks.pop_front()
         {
             self.completed.extend(entry.pending());
-            let items =
-                std::iter::repeat_n(entry.item.with(crate::value::Value::None), results.len());
-            for (result, item) in results.into_iter().zip(items) {
-                self.post(item, result);
+            for result in results {
+                self.post(entry.inputs.origin(), result);
             }
         }
         true
@@ -333,7 +372,7 @@ impl Inbox {
         let Some(entry) = self.leased(lease) else {
             return;
         };
-        let mut item = entry.item.clone().with(crate::value::Value::None);
+        let mut item = entry.inputs.origin();
         let (now, most) = entry.sent;
         if now < most {
             item.mark(DELIVERY_DUPLICATED);
@@ -457,7 +496,7 @@ impl Operator for Inbox {
         };
         self.add(Entry {
             cause: Cause::Events,
-            item,
+            inputs: item.into(),
             held,
             ..Entry::default()
         });
@@ -586,11 +625,12 @@ impl Operator for Inbox {
         {
             result.output = moved(result.output)?;
         }
-        let mut tick = self.settings.tick.as_ref().map(Tick::new).transpose()?;
-        if let (Some(tick), Some(waiting)) = (&mut tick, waiting) {
-            tick.load(&waiting)?;
+        match (&mut self.tick, waiting) {
+            (Some(tick), Some(waiting)) => tick.load(&waiting)?,
+            (Some(tick), None) => tick.clear(),
+            (None, _) => {}
         }
-        (self.tick, self.state, self.blocked) = (tick, state, false);
+        (self.state, self.blocked) = (state, false);
         Ok(())
     }
 }

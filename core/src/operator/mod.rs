@@ -22,6 +22,7 @@ mod fan_in;
 mod fold;
 mod hysteresis;
 pub mod inbox;
+pub mod inputs;
 mod interval;
 pub mod item;
 mod join;

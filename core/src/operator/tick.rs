@@ -117,6 +117,16 @@ impl Tick {
         })
     }
 
+    /// Whether each event is a tick of its own.
+    pub(super) fn is_any(&self) -> bool {
+        self.wait == Wait::Any
+    }
+
+    /// Forget the events that wait.
+    pub(super) fn clear(&mut self) {
+        self.waiting.iter_mut().for_each(VecDeque::clear);
+    }
+
     /// The number of events that are kept here.
     pub(super) fn depth(&self) -> usize {
         self.waiting.iter().map(VecDeque::len).sum()

@@ -1,13 +1,14 @@
 //! Actors: their ticks, their link to the engine, and what a network needs to save, change and drain itself.
 
+mod direct;
+mod done;
+mod leases;
 mod step;
 mod tick;
 
 use std::sync::{Arc, MutexGuard};
 
-use meshfold_core::engine::Call;
 use meshfold_core::event::EventId;
-use meshfold_core::operator::inbox::Emit;
 use pyo3::prelude::*;
 
 use crate::callbacks::{CallKind, Callback};
@@ -16,6 +17,9 @@ use crate::event::{Event, id_text};
 use crate::graph::{GraphBase, State, me};
 use crate::route::RouteBase;
 
+pub(crate) use direct::SpareTick;
+pub(crate) use done::define_done;
+pub(crate) use leases::Leases;
 pub(crate) use step::StepBase;
 pub(crate) use tick::TickBase;
 
@@ -66,15 +70,6 @@ impl GraphBase {
             drop(state);
             self.wait_until(py, None, |state| !state.paused)?;
         }
-    }
-
-    /// Run a tick of an actor in the turn of its events, and return its results.
-    pub(crate) fn tick(&self, step: &Bound<'_, PyAny>, call: &mut Call) -> PyResult<Vec<Emit>> {
-        let refused = self
-            .state()
-            .engine
-            .refused_outputs(call.node, call.item.taints);
-        StepBase::run_direct(step.cast()?, &mut call.item, refused)
     }
 
     /// Tell the network of an actor that one of its stages has failed.

@@ -1,23 +1,20 @@
 //! The base class of `Step`: the ports and the state of one installed actor, and its link to its inbox in the engine.
 
 use std::mem::{replace, take};
-use std::slice;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use meshfold_core::engine::Engine;
-use meshfold_core::operator::inbox::{Cause, Emit, Phase, Verdict};
-use meshfold_core::operator::{Item, Operator, load, save};
+use meshfold_core::operator::inbox::{Emit, Phase, Verdict};
+use meshfold_core::operator::{Operator, load, save};
 use meshfold_core::payload::Payload;
-use pyo3::exceptions::{PyException, PyValueError};
+use pyo3::exceptions::PyValueError;
 use pyo3::gc::{PyTraverseError, PyVisit};
-use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString};
 
 use super::TickBase;
-use crate::call::call;
-use crate::graph::{GraphBase, locked};
+use crate::graph::{GraphBase, State, locked};
 use crate::held::show;
 use crate::route::RouteBase;
 
@@ -25,6 +22,8 @@ use crate::route::RouteBase;
 pub(super) struct Port {
     declared: Py<PyAny>,
     pub(super) name: String,
+    /// The name as the object that keyword arguments and literals are.
+    interned: Py<PyString>,
     pub(super) route: Py<RouteBase>,
     pub(super) collapse: bool,
 }
@@ -42,10 +41,11 @@ fn result_of((output, data, key): ResultRow<'_>) -> Emit {
 }
 
 /// Find a port, which is given as its object or its name.
+#[inline]
 fn find(ports: &[Port], port: &Bound<'_, PyAny>) -> Option<usize> {
     ports
         .iter()
-        .position(|known| known.declared.is(port))
+        .position(|known| known.declared.is(port) || known.interned.is(port))
         .or_else(|| {
             let name = port.cast::<PyString>().ok()?.to_str().ok()?;
             ports.iter().position(|known| known.name == name)
@@ -59,6 +59,8 @@ pub(crate) struct StepBase {
     graph: Option<Py<GraphBase>>,
     node: AtomicU32,
     tick_class: Py<PyAny>,
+    /// The method that gets the ticks that run in the turn of their events.
+    pub(super) run: Py<PyAny>,
     pub(super) inputs: Vec<Port>,
     pub(super) outputs: Vec<Port>,
     memory: Mutex<Py<PyAny>>,
@@ -78,51 +80,77 @@ impl StepBase {
         graph.ok_or_else(|| PyValueError::new_err("this step has no graph"))
     }
 
+    /// Return the spare object of a tick, or a new one.
+    #[inline]
+    pub(super) fn blank<'py>(
+        &self,
+        py: Python<'py>,
+        spare: Option<Bound<'py, TickBase>>,
+    ) -> PyResult<Bound<'py, TickBase>> {
+        spare.map_or_else(|| Ok(self.tick_class.bind(py).call0()?.cast_into()?), Ok)
+    }
+
     fn tick<'py>(slf: &Bound<'py, Self>, mut fields: TickBase) -> PyResult<Bound<'py, TickBase>> {
-        let tick = slf
-            .get()
-            .tick_class
-            .bind(slf.py())
-            .call0()?
-            .cast_into::<TickBase>()?;
+        let tick = slf.get().blank(slf.py(), None)?;
         fields.step = Some(slf.clone().unbind());
         *tick.borrow_mut() = fields;
         Ok(tick)
     }
 
-    /// Run a tick in the turn of its events, keep its state, and return its results.
-    pub(crate) fn run_direct(
-        slf: &Bound<'_, Self>,
-        item: &mut Item,
-        refused: u128,
-    ) -> PyResult<Vec<Emit>> {
-        let py = slf.py();
-        let (inputs, id, taints) = (take(&mut item.value), item.id, item.taints);
-        let tick = Self::tick(
-            slf,
-            TickBase {
-                cause: Cause::Events,
-                inputs,
-                id,
-                taints,
-                refused,
-                ..TickBase::default()
-            },
-        )?;
-        let run = slf.getattr(intern!(py, "run"))?.unbind();
-        let raised = match call(py, &run, slice::from_ref(tick.as_any())) {
-            Err(error) if !error.is_instance_of::<PyException>(py) => return Err(error),
-            result => result.err(),
-        };
-        let usual = raised.is_none() && tick.borrow().over && tick.borrow().extras.is_none();
-        if !usual && !slf.call_method1("conclude", (&tick, raised))?.is_truthy()? {
-            return Ok(Vec::new());
-        }
-        let memory = tick.borrow_mut().memory.take();
-        if let Some(memory) = memory {
-            slf.get().set_memory(memory);
-        }
-        Ok(take(&mut tick.borrow_mut().results))
+    /// Lease the next tick, and write it into `tick`.
+    fn fill(&self, engine: &mut Engine, tick: &mut TickBase) -> Option<()> {
+        let entry = engine.inbox(self.number())?.lease()?;
+        (tick.cause, tick.failures, tick.lease) = (entry.cause, entry.failures, entry.lease);
+        (tick.inputs, tick.over) = (entry.inputs.clone(), false);
+        tick.refused = engine.refused_outputs(self.number(), tick.inputs.taints());
+        Some(())
+    }
+
+    /// Lease the next tick. It reuses a committed tick of this step, if there is one, and an empty list of results.
+    pub(super) fn lease_into<'py>(
+        slf: &Bound<'py, Self>,
+        spare: Option<Bound<'py, TickBase>>,
+        results: Vec<Emit>,
+    ) -> PyResult<Option<Bound<'py, TickBase>>> {
+        let tick = spare.map_or_else(|| Self::first_tick(slf), Ok)?;
+        let mut fields = tick.try_borrow_mut()?;
+        fields.results = results;
+        let leased = slf
+            .get()
+            .fill(&mut slf.get().graph()?.state().engine, &mut fields);
+        Ok(leased.map(|()| tick))
+    }
+
+    /// Do what `commit` does, with the parts of a tick. `results` is empty afterwards.
+    pub(super) fn complete(
+        &self,
+        py: Python<'_>,
+        lease: u64,
+        results: &mut Vec<Emit>,
+        mut memory: Option<Py<PyAny>>,
+        timer: Option<i64>,
+    ) -> PyResult<bool> {
+        self.with_state(py, |state, id, now| {
+            let (free, engine) = (state.owner == 0, &mut state.engine);
+            if lease == 0 {
+                for result in results.drain(..) {
+                    engine.send(id, 0, result);
+                }
+                engine.attend(id);
+            } else if !engine.complete(id, lease, results, free) {
+                return false;
+            }
+            if let Some(after) = timer
+                && let Some(inbox) = engine.inbox(id)
+            {
+                inbox.set_timer(now, (after >= 0).then_some(after));
+                engine.attend(id);
+            }
+            if let Some(memory) = &mut memory {
+                std::mem::swap(memory, &mut locked(&self.memory));
+            }
+            true
+        })
     }
 
     /// Change the actor's part of the engine, and run what follows from it.
@@ -131,12 +159,24 @@ impl StepBase {
         py: Python<'_>,
         change: impl FnOnce(&mut Engine, u32, i64) -> T,
     ) -> PyResult<T> {
+        self.with_state(py, |state, id, now| {
+            let result = change(&mut state.engine, id, now);
+            state.engine.attend(id);
+            result
+        })
+    }
+
+    /// Call a function with the state, the number of the operator and the steady time. Then run the turn.
+    fn with_state<T>(
+        &self,
+        py: Python<'_>,
+        change: impl FnOnce(&mut State, u32, i64) -> T,
+    ) -> PyResult<T> {
         let graph = self.graph()?;
         let now = graph.clock.now(py)?;
         let mut state = graph.unpaused(py)?;
         state.engine.read_clocks(now);
-        let result = change(&mut state.engine, self.number(), now.steady);
-        state.engine.attend(self.number());
+        let result = change(&mut state, self.number(), now.steady);
         if state.owner == 0 {
             graph.turn(py, state, None)?;
         }
@@ -151,11 +191,13 @@ impl StepBase {
         py: Python<'_>,
         graph: Option<Py<GraphBase>>,
         tick_class: Py<PyAny>,
+        run: Py<PyAny>,
         inputs: Vec<PortRow>,
         outputs: Vec<PortRow>,
     ) -> Self {
-        let port = |(declared, name, route, collapse)| Port {
+        let port = |(declared, name, route, collapse): PortRow| Port {
             declared,
+            interned: PyString::intern(py, &name).unbind(),
             name,
             route,
             collapse,
@@ -164,6 +206,7 @@ impl StepBase {
             graph,
             node: AtomicU32::new(0),
             tick_class,
+            run,
             inputs: inputs.into_iter().map(port).collect(),
             outputs: outputs.into_iter().map(port).collect(),
             memory: Mutex::new(py.None()),
@@ -173,6 +216,7 @@ impl StepBase {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.graph)?;
         visit.call(&self.tick_class)?;
+        visit.call(&self.run)?;
         for port in self.inputs.iter().chain(&self.outputs) {
             visit.call(&port.declared)?;
             visit.call(&port.route)?;
@@ -198,7 +242,7 @@ impl StepBase {
     }
 
     #[setter]
-    fn set_memory(&self, memory: Py<PyAny>) {
+    pub(super) fn set_memory(&self, memory: Py<PyAny>) {
         let before = replace(&mut *locked(&self.memory), memory);
         drop(before);
     }
@@ -208,25 +252,21 @@ impl StepBase {
         Self::tick(slf, TickBase::default())
     }
 
-    /// Lease the next tick. If there is none, the operator's function `wake` is called when there may be one.
-    fn lease<'py>(slf: &Bound<'py, Self>) -> PyResult<Option<Bound<'py, TickBase>>> {
-        let id = slf.get().number();
+    /// Lease up to `most` ticks at once. If there are fewer, the operator's function `wake` is called when there may be more.
+    fn lease<'py>(slf: &Bound<'py, Self>, most: usize) -> PyResult<Vec<Bound<'py, TickBase>>> {
         let mut state = slf.get().graph()?.state();
-        let Some(entry) = state.engine.inbox(id).and_then(|inbox| inbox.lease()) else {
-            return Ok(None);
+        let next = || {
+            let mut fields = TickBase::default();
+            slf.get()
+                .fill(&mut state.engine, &mut fields)
+                .map(|()| fields)
         };
-        let mut fields = TickBase {
-            cause: entry.cause,
-            inputs: entry.item.value.clone(),
-            id: entry.item.id,
-            taints: entry.item.taints,
-            failures: entry.failures,
-            lease: entry.lease,
-            ..TickBase::default()
-        };
-        fields.refused = state.engine.refused_outputs(id, fields.taints);
+        let leased: Vec<_> = std::iter::from_fn(next).take(most).collect();
         drop(state);
-        Self::tick(slf, fields).map(Some)
+        leased
+            .into_iter()
+            .map(|fields| Self::tick(slf, fields))
+            .collect()
     }
 
     /// Complete a tick: keep its state, queue its results and acknowledge its events, all at once. `timer` sets the
@@ -234,28 +274,10 @@ impl StepBase {
     #[pyo3(signature = (tick, timer = None))]
     fn commit(&self, tick: &Bound<'_, TickBase>, timer: Option<i64>) -> PyResult<bool> {
         let mut this = tick.borrow_mut();
-        let (lease, results, mut memory) =
+        let (lease, mut results, memory) =
             (this.lease, take(&mut this.results), this.memory.take());
         drop(this);
-        self.change(tick.py(), |engine, id, now| {
-            if lease == 0 {
-                for result in results {
-                    engine.send(id, 0, result);
-                }
-            } else if !engine
-                .inbox(id)
-                .is_some_and(|inbox| inbox.settle(lease, Verdict::Done, results, now))
-            {
-                return false;
-            }
-            if let (Some(after), Some(inbox)) = (timer, engine.inbox(id)) {
-                inbox.set_timer(now, (after >= 0).then_some(after));
-            }
-            if let Some(memory) = &mut memory {
-                std::mem::swap(memory, &mut locked(&self.memory));
-            }
-            true
-        })
+        self.complete(tick.py(), lease, &mut results, memory, timer)
     }
 
     /// End the lease of a tick without its results. The verdict is `skip`, `dead` (with a letter to send), `retry`
@@ -300,7 +322,8 @@ impl StepBase {
         port: &Bound<'py, PyAny>,
         value: &Bound<'py, PyAny>,
     ) -> PyResult<(usize, Bound<'py, PyBytes>)> {
-        let result = TickBase::encoded(tick, slf, port, value)?;
+        let limits = tick.try_borrow()?.limits();
+        let result = limits.encode(slf, port, value)?;
         Ok((result.output, PyBytes::new(slf.py(), &result.payload)))
     }
 
@@ -365,28 +388,19 @@ impl StepBase {
     /// Return the inputs of a tick as bytes, for a worker process.
     #[staticmethod]
     fn pack(tick: &TickBase) -> PyResult<Vec<u8>> {
-        let fields = (
-            tick.cause,
-            &tick.inputs,
-            tick.id,
-            tick.taints,
-            tick.refused,
-            tick.failures,
-        );
+        let fields = (tick.cause, &tick.inputs, tick.refused, tick.failures);
         save(&fields).map_err(|why| PyValueError::new_err(why.0))
     }
 
     /// Return the tick that `pack` has packed.
     fn unpack<'py>(slf: &Bound<'py, Self>, data: &[u8]) -> PyResult<Bound<'py, TickBase>> {
-        let (cause, inputs, id, taints, refused, failures) =
+        let (cause, inputs, refused, failures) =
             load(data).map_err(|why| PyValueError::new_err(why.0))?;
         Self::tick(
             slf,
             TickBase {
                 cause,
                 inputs,
-                id,
-                taints,
                 refused,
                 failures,
                 ..TickBase::default()

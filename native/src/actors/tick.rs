@@ -2,14 +2,11 @@
 
 use std::sync::Arc;
 
-use meshfold_core::event::{Event as Inner, EventId};
 use meshfold_core::operator::inbox::{Cause, Emit};
-use meshfold_core::operator::tick::inputs_of;
-use meshfold_core::value::Value;
+use meshfold_core::operator::inputs::Inputs;
 use pyo3::exceptions::PyValueError;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
 
 use super::StepBase;
 use crate::codec::{decode, encode};
@@ -34,10 +31,7 @@ pub(crate) struct TickBase {
     #[pyo3(get, set, name = "_over")]
     pub(super) over: bool,
     pub(super) cause: Cause,
-    /// The events, as the operator `tick` lists them.
-    pub(super) inputs: Value,
-    pub(super) id: EventId,
-    pub(super) taints: u64,
+    pub(super) inputs: Inputs,
     /// One bit for each output whose bound the taints exceed.
     pub(super) refused: u128,
     pub(super) failures: u32,
@@ -51,77 +45,106 @@ fn complaint(step: &Bound<'_, StepBase>, method: &str, about: &Bound<'_, PyAny>)
         .map_or_else(|error| error, PyErr::from_value)
 }
 
+/// Whether nothing else refers to a tick, so that its object can be used for another one.
+#[allow(unsafe_code, reason = "there is no safe way to read the count")]
+pub(super) fn is_unshared(tick: &Bound<'_, TickBase>) -> bool {
+    // SAFETY: `tick` keeps the object alive, and proves that this thread holds the interpreter lock.
+    unsafe { pyo3::ffi::Py_REFCNT(tick.as_ptr()) == 1 }
+}
+
+/// What a tick may emit. It is a copy, because no tick is borrowed while Python code encodes a value.
+pub(super) struct Limits {
+    refused: u128,
+    taints: u64,
+    emitted: usize,
+}
+
+impl Limits {
+    /// Check and encode a value for an output.
+    #[inline]
+    pub(super) fn encode(
+        &self,
+        step: &Bound<'_, StepBase>,
+        port: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+    ) -> PyResult<Emit> {
+        let Some(output) = step.get().output(port) else {
+            return Err(complaint(step, "no_output", port));
+        };
+        let route = step.get().outputs[output].route.get();
+        if self.refused >> output & 1 == 1 {
+            return Err(tainted(step.py(), &route.text, self.taints));
+        }
+        if self.emitted >= EMITS_MAX {
+            let count = self.emitted.into_pyobject(step.py())?;
+            return Err(complaint(step, "too_many", &count));
+        }
+        let payload = encode(route, value)?;
+        Ok(Emit {
+            output,
+            payload,
+            key: None,
+        })
+    }
+}
+
 impl TickBase {
+    #[inline]
     fn step<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, StepBase>> {
         let step = self.step.as_ref().map(|step| step.bind(py).clone());
         step.ok_or_else(|| PyValueError::new_err("only a network can make a tick"))
     }
 
-    /// Return the step, unless the tick has ended.
-    fn open<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, StepBase>> {
-        let this = slf.borrow();
-        let (step, over) = (this.step(slf.py())?, this.over);
+    pub(super) fn limits(&self) -> Limits {
+        Limits {
+            refused: self.refused,
+            taints: self.inputs.taints(),
+            emitted: self.results.len(),
+        }
+    }
+
+    /// Whether the tick has ended with `done`, and needs nothing but a commit.
+    pub(super) fn is_simply_done(&self) -> bool {
+        self.over && self.extras.is_none()
+    }
+
+    /// Return the step and the limits, unless the tick has ended.
+    #[inline]
+    fn open<'py>(slf: &Bound<'py, Self>) -> PyResult<(Bound<'py, StepBase>, Limits)> {
+        let this = slf.try_borrow()?;
+        let (step, limits, over) = (this.step(slf.py())?, this.limits(), this.over);
         drop(this);
         if over {
             return Err(complaint(&step, "ended", slf));
         }
-        Ok(step)
+        Ok((step, limits))
     }
 
-    fn input<'py>(
+    /// Emit all values, given as (output, value), and end the tick. On an error, nothing has changed.
+    pub(super) fn done<'a, 'py: 'a>(
         slf: &Bound<'py, Self>,
-        port: &Bound<'py, PyAny>,
-    ) -> PyResult<(Bound<'py, StepBase>, usize, Arc<Inner>)> {
-        let this = slf.borrow();
-        let step = this.step(slf.py())?;
-        let wanted = step.get().input(port);
-        let found = inputs_of(&this.inputs)
-            .1
-            .find(|(at, _)| Some(*at) == wanted);
-        let found = found.map(|(at, event)| (at, event.clone()));
-        drop(this);
-        match found {
-            Some((at, event)) => Ok((step, at, event)),
-            None => Err(complaint(&step, "no_input", port)),
+        outputs: impl Iterator<Item = (Borrowed<'a, 'py, PyAny>, Borrowed<'a, 'py, PyAny>)>,
+    ) -> PyResult<()> {
+        let (step, limits) = Self::open(slf)?;
+        // A single result needs no allocation.
+        let (mut earlier, mut last) = (Vec::new(), None);
+        for (port, value) in outputs {
+            if let Some(result) = last.replace(limits.encode(&step, &port, &value)?) {
+                earlier.push(result);
+            }
         }
+        let mut this = slf.try_borrow_mut()?;
+        for result in earlier {
+            this.keep(step.get(), result);
+        }
+        if let Some(result) = last {
+            this.keep(step.get(), result);
+        }
+        this.over = true;
+        Ok(())
     }
 
-    /// Check and encode a value for an output.
-    pub(super) fn encoded(
-        slf: &Bound<'_, Self>,
-        step: &Bound<'_, StepBase>,
-        port: &Bound<'_, PyAny>,
-        value: &Bound<'_, PyAny>,
-    ) -> PyResult<Emit> {
-        let output = step
-            .get()
-            .output(port)
-            .ok_or_else(|| complaint(step, "no_output", port))?;
-        let route = step.get().outputs[output].route.get();
-        let this = slf.borrow();
-        let (refused, taints, count) = (
-            this.refused >> output & 1 == 1,
-            this.taints,
-            this.results.len(),
-        );
-        drop(this);
-        if refused {
-            return Err(tainted(slf.py(), &route.text, taints));
-        }
-        if count >= EMITS_MAX {
-            return Err(complaint(
-                step,
-                "too_many",
-                count.into_pyobject(slf.py())?.as_any(),
-            ));
-        }
-        Ok(Emit {
-            output,
-            payload: encode(route, value)?,
-            key: None,
-        })
-    }
-
+    #[inline]
     fn keep(&mut self, step: &StepBase, result: Emit) {
         if step.outputs[result.output].collapse
             && let Some(at) = self
@@ -152,7 +175,7 @@ impl TickBase {
     #[getter]
     fn id(&self) -> String {
         if self.cause == Cause::Events {
-            id_text(&self.id)
+            id_text(&self.inputs.id())
         } else {
             String::new()
         }
@@ -179,9 +202,7 @@ impl TickBase {
     #[getter]
     fn port(&self, py: Python<'_>) -> PyResult<String> {
         let step = self.step(py)?;
-        let port = inputs_of(&self.inputs)
-            .0
-            .and_then(|at| step.get().inputs.get(at));
+        let port = self.inputs.port().and_then(|at| step.get().inputs.get(at));
         Ok(port.map(|port| port.name.clone()).unwrap_or_default())
     }
 
@@ -189,8 +210,9 @@ impl TickBase {
     #[getter]
     fn ports(&self, py: Python<'_>) -> PyResult<Vec<String>> {
         let step = self.step(py)?;
-        let ports = inputs_of(&self.inputs)
-            .1
+        let ports = self
+            .inputs
+            .ids()
             .filter_map(|(at, _)| step.get().inputs.get(at));
         Ok(ports.map(|port| port.name.clone()).collect())
     }
@@ -200,7 +222,12 @@ impl TickBase {
     /// :param port: the input, or its name
     /// :raises `WiringError`: if the actor has no such input, or the input has no event in this tick
     fn event(slf: &Bound<'_, Self>, port: &Bound<'_, PyAny>) -> PyResult<Event> {
-        let (step, at, event) = Self::input(slf, port)?;
+        let step = slf.try_borrow()?.step(slf.py())?;
+        let found = step
+            .get()
+            .input(port)
+            .and_then(|at| Some((at, slf.borrow().inputs.event(at)?)));
+        let (at, event) = found.ok_or_else(|| complaint(&step, "no_input", port))?;
         Ok(Event::new(
             event,
             step.get().inputs[at].route.clone_ref(slf.py()),
@@ -208,12 +235,18 @@ impl TickBase {
     }
 
     fn __getitem__(slf: &Bound<'_, Self>, port: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
-        let (step, at, event) = Self::input(slf, port)?;
-        let payload = event
-            .payload
-            .as_ref()
-            .ok_or_else(|| crate::values::gone(slf.py()))?;
-        decode(slf.py(), step.get().inputs[at].route.get(), payload)
+        let this = slf.try_borrow()?;
+        let step = this.step(slf.py())?;
+        let found = step
+            .get()
+            .input(port)
+            .and_then(|at| Some((at, this.inputs.payload(at)?.clone())));
+        drop(this);
+        let Some((at, payload)) = found else {
+            Self::event(slf, port)?;
+            return Err(crate::values::gone(slf.py()));
+        };
+        decode(slf.py(), step.get().inputs[at].route.get(), &payload)
     }
 
     /// Emit a value. It is sent when the tick is complete, in the order of the calls.
@@ -231,32 +264,10 @@ impl TickBase {
         value: &Bound<'_, PyAny>,
         key: Option<&str>,
     ) -> PyResult<()> {
-        let step = Self::open(slf)?;
-        let mut result = Self::encoded(slf, &step, port, value)?;
+        let (step, limits) = Self::open(slf)?;
+        let mut result = limits.encode(&step, port, value)?;
         result.key = key.map(Arc::from);
         slf.borrow_mut().keep(step.get(), result);
-        Ok(())
-    }
-
-    /// End the tick. Raises the same errors as `emit`; the tick has then not ended.
-    ///
-    /// :param outputs: values to emit before the end, by the names of their outputs
-    #[pyo3(signature = (**outputs))]
-    fn done(slf: &Bound<'_, Self>, outputs: Option<&Bound<'_, PyDict>>) -> PyResult<()> {
-        let step = Self::open(slf)?;
-        let mut results = Vec::new();
-        for (port, value) in outputs.into_iter().flatten() {
-            results.push(Self::encoded(slf, &step, &port, &value)?);
-        }
-        let mut this = slf.borrow_mut();
-        if this.results.is_empty() {
-            this.results = results;
-        } else {
-            for result in results {
-                this.keep(step.get(), result);
-            }
-        }
-        this.over = true;
         Ok(())
     }
 }

@@ -316,7 +316,7 @@ class Plan:
         observer = None if entry.observer is None else self._call(entry.observer)
         if entry.exclusive:
             spec["exclusive"] = True
-        return self._put_back(Installed(spec, tuple(routes), functions, observer))
+        return self._put_back(Installed(json.dumps(spec), tuple(routes), functions, observer))
 
     def _put_back(self, installed: Installed) -> Callable[[], object]:
         number = install(self.features.kernel, installed)

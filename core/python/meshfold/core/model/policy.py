@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
+from functools import lru_cache
 from typing import Any, Final, Literal
 
 from meshfold.core.errors import WiringError
@@ -115,7 +116,11 @@ def builtin_policy(r: Route[Any]) -> FlowPolicy:
 
 def resolve(layers: Iterable[FlowPolicy | None]) -> FlowPolicy:
     """Compose a policy: each field has the first value that is not None. The last policy must have all fields."""
-    found = [layer for layer in layers if layer is not None]
+    return _composed(*filter(None, layers))
+
+
+@lru_cache(maxsize=64)
+def _composed(*found: FlowPolicy) -> FlowPolicy:
     chosen = {
         field.name: next((getattr(p, field.name) for p in found if getattr(p, field.name) is not None), None)
         for field in fields(FlowPolicy)

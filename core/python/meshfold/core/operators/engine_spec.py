@@ -42,13 +42,15 @@ class EngineSpec:
         ]
         self.sides += [{"stage": number, "side": s, "route": self.place(r)} for s, r in stage.sides.items()]
 
-    def finish(self, name: str, label: str, sink: Route[Any] | None) -> dict[str, Any]:
-        """Return the description of the operator as plain JSON data. Raises the same error as `spec_text`."""
+    def finish(self, name: str, label: str, sink: Route[Any] | None, *, exclusive: bool = False) -> str:
+        """Return the description of the operator as JSON. Raises the same error as `spec_text`."""
         spec: dict[str, Any] = {"name": name, "label": label, "stages": self.stages}
         spec |= {"inputs": self.inputs, "sides": self.sides}
         if sink is not None:
             spec["sink"] = self.place(sink)
-        return dict(json.loads(spec_text(name, spec)))
+        if exclusive:
+            spec["exclusive"] = True
+        return spec_text(name, spec)
 
     def place(self, r: Route[Any]) -> int:
         self.routes.append(r)

@@ -39,14 +39,20 @@ Functions = list[list[tuple[str, Callable[..., Any]]]]
 class Installed(EdgeNote):
     """The description, routes and functions of an installed operator. Manifests are written from it.
 
+    :param text: the description as JSON, which takes a tenth of the memory of `spec`
     :param reader: the reader of the results, if it must be closed with the graph
     """
 
-    spec: dict[str, Any]
+    text: str
     routes: tuple[Route[Any], ...]
     functions: Functions
     observer: Callable[[Any], Any] | None
     reader: Closing | None = None
+
+    @property
+    def spec(self) -> dict[str, Any]:
+        """The description."""
+        return dict(json.loads(self.text))
 
     def close(self) -> None:
         """Close the reader."""
@@ -59,7 +65,7 @@ def install(graph: GraphBase, installed: Installed) -> int:
 
     :raises WiringError: if it would close a cycle, or a stage has invalid settings
     """
-    spec, routes = json.dumps(installed.spec), list(installed.routes)
+    spec, routes = installed.text, list(installed.routes)
     number = install_operator(graph, spec, routes, installed.functions, installed.observer)
     set_note(graph, number, installed)
     return number

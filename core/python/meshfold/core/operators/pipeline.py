@@ -776,8 +776,6 @@ class Pipeline(Generic[T]):
         plan.inputs.append({"route": plan.place(self._source), "replay": self._replay})
         for stage in self._stages:
             plan.add(stage)
-        spec = plan.finish(name, self._label, sink)
-        if exclusive:
-            spec["exclusive"] = True
+        spec = plan.finish(name, self._label, sink, exclusive=exclusive)
         number = install(self._graph, Installed(spec, tuple(plan.routes), plan.functions, observer, reader))
         return Operator(self._graph, number)

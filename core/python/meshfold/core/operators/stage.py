@@ -45,9 +45,19 @@ class Stage:
 
     def __post_init__(self) -> None:
         # Copies, so that later changes by the caller do not affect the stage.
-        object.__setattr__(self, "config", copy.deepcopy(dict(self.config)))
+        object.__setattr__(self, "config", _copied(dict(self.config)))
         object.__setattr__(self, "ports", tuple(self.ports))
         object.__setattr__(self, "sides", dict(self.sides))
+
+
+def _copied(data: Any) -> Any:
+    """Return a deep copy. It is quick for plain JSON data."""
+    kind: Any = type(data)
+    if kind is dict:
+        return {name: _copied(part) for name, part in data.items()}
+    if kind is list:
+        return [*map(_copied, data)]
+    return data if data is None or kind in (str, int, float, bool) else copy.deepcopy(data)
 
 
 class Stateful(ABC):

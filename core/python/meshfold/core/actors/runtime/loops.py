@@ -73,11 +73,8 @@ class LoopWorker(Worker):
         while self._tasks or not self._step.stopping:
             await self._bell.wait()
             self._bell.clear()
-            while (
-                self._opened
-                and len(self._tasks) < self._member.spec.parallel
-                and (tick := self._step.lease())
-            ):
+            room = self._member.spec.parallel - len(self._tasks) if self._opened else 0
+            for tick in self._step.lease(room):
                 task = asyncio.create_task(self._run(tick))
                 self._tasks[task] = tick
                 task.add_done_callback(self._ended)

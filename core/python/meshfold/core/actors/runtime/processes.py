@@ -120,6 +120,8 @@ class ProcessWorker(ThreadWorker):
         super().__init__(step, member)
         self._pickled = _pickled(step.actor, step.name)
         self._children: dict[Seat, _Child] = {}
+        #: the threads whose processes have ticks
+        self._busy: set[Seat] = set()
 
     def start(self) -> None:
         began: list[Future[None]] = [Future() for _ in range(self._member.spec.workers)]
@@ -140,7 +142,7 @@ class ProcessWorker(ThreadWorker):
             seat.thread.join(max(end - time.monotonic(), 0))
         self._joined.set()
         for seat, child in self._children.copy().items():
-            if seat.running:
+            if seat in self._busy:
                 child.kill()
         for seat in self._seats:
             seat.thread.join(2 * GRACE_S)
@@ -179,31 +181,31 @@ class ProcessWorker(ThreadWorker):
         size = 1
         while not self._step.stopping:
             began = time.monotonic()
-            while self._opened and len(seat.running) < size and (tick := self._step.lease()):
-                seat.running[tick] = began
-            if count := len(seat.running):
-                self._run(seat)
+            ticks = self._step.lease(size if self._opened else 0)
+            if count := len(ticks):
+                self._run(seat, ticks)
                 size = min(int(count * _BATCH_S / (time.monotonic() - began + 1e-9)) + 1, _BATCH_MAX)
             else:
                 seat.bell.get()
 
-    def _run(self, seat: Seat) -> None:
+    def _run(self, seat: Seat, rest: list[Tick[Any]]) -> None:
         """Run the ticks of a thread, up to the first that fails. The others go back to the inbox."""
         failure, lost = None, False
+        self._busy.add(seat)
         try:
             child = self._child(seat)
-            child.give([*seat.running])
-            for tick in [*seat.running]:
+            child.give(rest)
+            for tick in rest.copy():
                 ending = child.wait(tick, self._member.spec.deadline)
                 if (failure := ending.failure) is not None:
                     break
                 self._supervisor.settle(tick, ending)
-                del seat.running[tick]
+                del rest[0]
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
             failure, lost = reason_of(error), True
             if seat in self._children:
                 self._children[seat].kill()
-        rest, seat.running = [*seat.running], {}
+        self._busy.remove(seat)
         if lost and self._joined.is_set():
             self._report_abandoned(rest[0])
         elif failure is not None:

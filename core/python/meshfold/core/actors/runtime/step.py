@@ -49,13 +49,12 @@ class Step(StepBase, ABC):
         outputs = [
             (port, own, routes[own], port.collapse) for own, port in ports.items() if isinstance(port, Out)
         ]
-        return super().__new__(cls, graph, cls.tick_class, inputs, outputs)
+        return super().__new__(cls, graph, cls.tick_class, actor.run, inputs, outputs)
 
     def __init__(
         self, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]]
     ) -> None:
         self.name, self.actor, self._ports = name, actor, ports
-        self.run = actor.run
         self.__qualname__ = type(actor).__qualname__
 
     @abstractmethod

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold.core.actors.runtime.worker import Worker
 
 if TYPE_CHECKING:
+    from meshfold._native import Leases
     from meshfold.core.actors.design.member import Member
     from meshfold.core.actors.runtime.step import LocalStep
     from meshfold.core.actors.tick import Tick
@@ -28,10 +29,9 @@ class Seat:
 
     thread: threading.Thread
 
-    def __init__(self) -> None:
+    def __init__(self, leases: Leases) -> None:
         self.bell: SimpleQueue[None] = SimpleQueue()
-        #: the tick that runs, with the time when it began. Whoever removes it settles it
-        self.running: dict[Tick[Any], float] = {}
+        self.leases = leases
 
 
 class ThreadWorker(Worker):
@@ -72,8 +72,7 @@ class ThreadWorker(Worker):
         end = end if deadline is None else min(end, time.monotonic() + deadline)
         for seat in self._seats:
             seat.thread.join(max(end - time.monotonic(), 0))
-            tick = next(iter(seat.running.copy()), None)
-            if tick is not None and seat.running.pop(tick, None) is not None:
+            if (tick := seat.leases.abandon(0)) is not None:
                 self._step.reject(tick, "return")
                 self._report_abandoned(tick)
             else:
@@ -83,7 +82,7 @@ class ThreadWorker(Worker):
             self._thread(self._end_life).join(GRACE_S)
 
     def _seat(self, work: Any, *args: Any) -> None:
-        seat = Seat()
+        seat = Seat(self._leases())
         self._seats = [*self._seats, seat]
         seat.thread = self._thread(work, seat, *args)
 
@@ -97,18 +96,12 @@ class ThreadWorker(Worker):
             self._serve(seat)
 
     def _serve(self, seat: Seat) -> None:
-        step, running = self._step, seat.running
-        while not step.stopping:
-            tick = step.lease() if self._opened else None
-            if tick is None:
+        leases = seat.leases
+        while not self._step.stopping:
+            if not self._opened or not self._settle(leases, self._run_ticks(leases)):
                 seat.bell.get()
-                continue
-            running[tick] = time.monotonic()
-            error = self._call(tick)
-            if running.pop(tick, None) is None:
+            elif leases.abandoned:
                 return
-            if self._supervisor.settle(tick, tick.end(error)):
-                self._end_life()
         with self._lock:
             self._serving -= 1
             last = not self._serving
@@ -122,16 +115,12 @@ class ThreadWorker(Worker):
             pause = deadline
             with self._lock:
                 for seat in () if self._joined.is_set() else self._seats:
-                    for tick, began in seat.running.copy().items():
-                        if (left := began + deadline - time.monotonic()) > 0:
-                            pause = min(pause, left)
-                        elif seat.running.pop(tick, None) is not None:
-                            self._abandoned = [
-                                *filter(threading.Thread.is_alive, self._abandoned),
-                                seat.thread,
-                            ]
-                            self._seats = [other for other in self._seats if other is not seat]
-                            self._seat(self._take_over, tick)
+                    if (tick := seat.leases.abandon(deadline)) is None:
+                        pause = min(pause, deadline - seat.leases.age)
+                        continue
+                    self._abandoned = [*filter(threading.Thread.is_alive, self._abandoned), seat.thread]
+                    self._seats = [other for other in self._seats if other is not seat]
+                    self._seat(self._take_over, tick)
 
     def _take_over(self, seat: Seat, tick: Tick[Any]) -> None:
         self._report_abandoned(tick)

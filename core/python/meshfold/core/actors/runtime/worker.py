@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Any
 
-from meshfold._native import between_turns, in_turn
+from meshfold._native import Leases, between_turns, in_turn
 from meshfold.core.actors.report import NetworkEvent, reason_of
 from meshfold.core.actors.runtime.supervisor import Supervisor
 from meshfold.core.errors import WiringError
@@ -36,6 +36,7 @@ class Worker:
         self._supervisor = Supervisor(step, member.policies)
         self._alive = False
         self._opened = False
+        self._commits = not step.stored and not member.streams
         #: the ticks of `start`, which count only if the whole network starts
         self._first: list[tuple[Tick[Any], Ending | None]] = []
 
@@ -56,10 +57,10 @@ class Worker:
     def wake(self) -> None:
         """Called in a turn when there may be a tick."""
         self._step.changed()
-        while self._opened and (tick := self._step.lease()) is not None:
-            error = self._call(tick)
-            if self._supervisor.settle(tick, tick.end(error)):
-                self._end_life()
+        leases, more = self._leases(), self._opened
+        while more:
+            error = self._run_ticks(leases)
+            more = self._settle(leases, error)
             if error is not None and not isinstance(error, Exception):
                 self._step.control("wake")
                 raise error
@@ -82,15 +83,37 @@ class Worker:
     def _rouse(self) -> None:
         """Wake the threads of the worker."""
 
-    def _call(self, tick: Tick[Any]) -> BaseException | None:
-        """Call the actor, and return what it raised."""
+    def _leases(self) -> Leases:
+        return Leases(self._step, self._commits, self._member.spec.deadline is not None)
+
+    def _run_ticks(self, leases: Leases) -> BaseException | None:
+        """Run and commit ticks until none is left or one needs the supervisor. Return what the actor raised."""
+        run = self._step.actor.run if self._alive else self._call
         try:
-            if not self._alive:
-                self._begin_life()
-            getattr(self._step.actor, tick.method)(tick)
+            for tick in leases:
+                if tick.method == "run":
+                    run(tick)
+                else:
+                    self._call(tick)
+                del tick  # so that the next tick can reuse the object
         except BaseException as error:  # noqa: BLE001 - the policy decides
             return error
         return None
+
+    def _settle(self, leases: Leases, error: BaseException | None) -> bool:
+        """Settle the tick that `_run_ticks` has stopped at. Return whether more ticks may wait."""
+        tick = leases.take()
+        if tick is not None and self._supervisor.settle(tick, tick.end(error)):
+            self._end_life()
+        elif tick is None and error is not None and not leases.abandoned:
+            # It comes from the turn that a commit has started.
+            self._step.report_failure(None, reason_of(error))
+        return tick is not None or error is not None or leases.abandoned
+
+    def _call(self, tick: Tick[Any]) -> None:
+        if not self._alive:
+            self._begin_life()
+        getattr(self._step.actor, tick.method)(tick)
 
     def _begin_life(self) -> None:
         tick = self._renew()

@@ -1,0 +1,121 @@
+//! The events that a route retains. The newest may be briefs, whose events are made when somebody asks for them.
+
+use std::cell::OnceCell;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::brief::Brief;
+use crate::event::{Event, EventId};
+
+/// Events, oldest first.
+#[derive(Default)]
+pub(super) struct History {
+    events: VecDeque<Arc<Event>>,
+    /// These follow `events`.
+    briefs: VecDeque<(Brief, OnceCell<Arc<Event>>)>,
+}
+
+impl History {
+    #[inline]
+    pub(super) fn len(&self) -> usize {
+        self.events.len() + self.briefs.len()
+    }
+
+    pub(super) fn get(&self, at: usize) -> Option<&Arc<Event>> {
+        self.events.get(at).or_else(|| {
+            let (brief, event) = self.briefs.get(at - self.events.len())?;
+            Some(event.get_or_init(|| brief.event()))
+        })
+    }
+
+    pub(super) fn back(&self) -> Option<&Arc<Event>> {
+        self.get(self.len().checked_sub(1)?)
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<Event>> {
+        (0..self.len()).filter_map(|at| self.get(at))
+    }
+
+    /// Make the events of all briefs, and return all events to change them.
+    #[inline]
+    pub(super) fn events_mut(&mut self) -> &mut VecDeque<Arc<Event>> {
+        while let Some((brief, event)) = self.briefs.pop_front() {
+            self.events
+                .push_back(event.into_inner().unwrap_or_else(|| brief.event()));
+        }
+        &mut self.events
+    }
+
+    #[inline]
+    pub(super) fn push_brief(&mut self, brief: Brief) {
+        self.briefs.push_back((brief, OnceCell::new()));
+    }
+
+    /// The steady time when the oldest event was accepted.
+    #[inline]
+    pub(super) fn since(&self) -> Option<i64> {
+        let event = self.events.front().map(|event| event.ingest);
+        event.or_else(|| self.briefs.front().map(|(brief, _)| brief.ingest))
+    }
+
+    /// Remove the oldest event, and return the size of its payload.
+    #[inline]
+    pub(super) fn evict(&mut self) -> usize {
+        match self.events.pop_front() {
+            Some(event) => event.payload.as_ref().map_or(0, |payload| payload.len()),
+            None => self
+                .briefs
+                .pop_front()
+                .map_or(0, |(brief, _)| brief.payload.len()),
+        }
+    }
+}
+
+impl super::Route {
+    /// Return a retained event. If all numbers since the first are there, its position follows from its number.
+    pub(super) fn find(&self, id: EventId) -> Option<&Arc<Event>> {
+        let (first, last) = (self.history.get(0)?, self.history.back()?);
+        let of = |event: &Event| (event.producer, event.incarnation);
+        let one = of(first) == of(last) && self.tracks.is_empty();
+        if one && of(first) == (id.producer, id.incarnation) {
+            let back = usize::try_from(last.seq.checked_sub(id.seq)?).ok()?;
+            let place = self.history.len().checked_sub(1 + back);
+            let there = place.and_then(|place| self.history.get(place));
+            if let Some(event) = there.filter(|event| event.id() == id) {
+                return Some(event);
+            }
+            // There are no gaps, so an event before the first one is gone.
+            if last.seq - first.seq < self.history.len() as u64 {
+                return None;
+            }
+        }
+        self.history.iter().rev().find(|event| event.id() == id)
+    }
+
+    /// Add an event to the history, and remove old events by the retention of the route.
+    pub(super) fn keep(&mut self, event: &Arc<Event>) {
+        self.bound.note(event.taints);
+        if self.history_max > 0 {
+            self.note_newest(event);
+            self.history_bytes += event.payload.as_ref().map_or(0, |payload| payload.len());
+            self.history.events_mut().push_back(event.clone());
+            super::trim(self, Some(event.ingest));
+        }
+    }
+
+    /// Like `keep`, for a brief.
+    #[inline]
+    pub(super) fn keep_brief(&mut self, brief: Brief) {
+        self.bound.note(brief.taints);
+        if self.history_max == 0 {
+            return;
+        }
+        if self.history.len() == self.history_max {
+            self.history_bytes -= self.history.evict();
+        }
+        let now = brief.ingest;
+        self.history_bytes += brief.payload.len();
+        self.history.push_brief(brief);
+        super::trim(self, Some(now));
+    }
+}

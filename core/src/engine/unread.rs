@@ -1,0 +1,114 @@
+//! Routes that only operators and connections read. They number and count their events, but pass on only briefs.
+//!
+//! Invariant: numbers, envelopes, counters and the order of all calls are the same as with events.
+
+use super::turn::{Arriving, Work};
+use super::{Engine, HISTORY_DEFAULT, Kind, Step};
+use crate::brief::{Brief, related};
+use crate::operator::inputs::Inputs;
+use crate::taint;
+use crate::value::Value;
+
+impl Engine {
+    /// Whether nobody reads, keeps or shares the events of a route.
+    #[inline]
+    pub(super) fn is_unread(&self, route: usize) -> bool {
+        let r = &self.routes[route];
+        let kept = r.history_max > HISTORY_DEFAULT || r.newest.is_some();
+        r.readers == 0 && !kept && self.transcript.is_none()
+    }
+
+    /// Use up the next number of a route, which a new brief has, and give the brief the taints of the route.
+    #[inline]
+    pub(super) fn number(&mut self, route: usize, brief: &mut Brief) {
+        let r = &mut self.routes[route];
+        r.next_seq += 1;
+        brief.taints = taint::join(brief.taints, r.marks);
+    }
+
+    /// Like `arrive`, for a brief. `last`: the caller has no further results. If nothing else is to be done either, a
+    /// single reader gets the brief at once.
+    pub(super) fn arrive_brief(&mut self, mut route: usize, mut brief: Brief, last: bool) {
+        self.now = self.now.max(brief.ingest);
+        let alone = last
+            && self.stack.is_empty()
+            && self.arrivals.is_empty()
+            && self.failures.is_empty()
+            && self.next.is_none();
+        while self.is_unread(route) {
+            let mut sink = None;
+            if let (true, &[edge]) = (alone, &self.routes[route].edges[..]) {
+                sink = self.enter_brief(edge, &brief);
+            } else {
+                for place in 0..self.routes[route].edges.len() {
+                    let edge = self.routes[route].edges[place];
+                    self.line_up(edge, Arriving::Brief(Box::new(brief.clone())));
+                }
+            }
+            let Some(sink) = sink else {
+                return self.routes[route].keep_brief(brief);
+            };
+            let next = self.forwarded(sink, &brief);
+            self.routes[route].keep_brief(brief);
+            (route, brief) = (sink, next);
+        }
+        self.arrive(route, &brief.event());
+    }
+
+    /// Return the next brief of a route, which a connection makes of this one.
+    #[inline]
+    pub(super) fn forwarded(&mut self, sink: usize, brief: &Brief) -> Brief {
+        let mut next = brief.child(self.next_id(sink), brief.payload.clone(), None);
+        self.number(sink, &mut next);
+        next
+    }
+
+    /// Like `enter`, for a brief. For a connection, returns the route that the caller has to forward it to.
+    pub(super) fn enter_brief(&mut self, id: u32, brief: &Brief) -> Option<usize> {
+        let edge = self.edges.get_mut(&id)?;
+        let row = edge.ledger.row(brief.id.producer, brief.id.incarnation);
+        row.offered += 1;
+        row.delivered += 1;
+        let (node, stage, port) = match edge.kind {
+            Kind::Port(node, stage, port, _) => (node, stage, port),
+            Kind::Forward(sink, propagate) => {
+                // After a fork, the parent is of another incarnation.
+                if related(&brief.id, &self.next_id(sink)) {
+                    return self
+                        .may_forward(id, (sink, propagate), brief.id, brief.taints)
+                        .then_some(sink);
+                }
+                self.forward(id, (sink, propagate), &brief.event());
+                return None;
+            }
+            Kind::Direct | Kind::Queue(_) | Kind::Mail(_) => return None,
+        };
+        let (reader, codec) = (self.nodes.get_mut(&node)?, self.routes[edge.route].codec);
+        reader.entered = brief.id;
+        let value = if !reader.stages.get(stage).is_some_and(|at| at.takes_events) {
+            Value::decode(codec, Some(&brief.payload), edge.route)
+        } else if let Some(inbox) = reader.inbox().filter(|inbox| inbox.takes_briefs()) {
+            if inbox.is_direct() {
+                self.next = Some(Step::Tick(node, Inputs::One(port, brief.clone())));
+                return None;
+            }
+            row.delivered -= 1;
+            row.pending += 1;
+            inbox.accept(port, brief);
+            if inbox.wakes() {
+                self.wakes.push_back(node);
+            }
+            return None;
+        } else {
+            Value::Event(brief.event(), codec, edge.route as u32)
+        };
+        let item = brief.item(value, id);
+        self.stack.push(Work {
+            node,
+            stage,
+            port,
+            item,
+        });
+        None
+    }
+}
