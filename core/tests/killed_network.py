@@ -1,6 +1,7 @@
-"""A network with a store that kills its process: `python killed_network.py FOLDER EVENTS SEED`.
+"""A network with a store that kills its process: `python killed_network.py FOLDER EVENTS KILLS`.
 
-It appends each tick and each result to the file `log`. With the seed 0 it runs to its end.
+It appends each tick and each result to the file `log`. Each run is a fork, which saves the imports. The last
+has the seed 0, and is not killed.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from meshfold.core.stores import Keyspace
 from sample_actors import PATIENCE, Total
 
 
-def main(folder: Path, events: int, seed: int) -> None:
+def run(folder: Path, events: int, seed: int) -> None:
     log, chance = os.open(folder / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT), random.Random(seed)
     steps = iter(range(chance.randrange(1, 120)))
 
@@ -43,6 +44,15 @@ def main(folder: Path, events: int, seed: int) -> None:
             net.publish("a.value", value)
         net.start()
         assert net.drain(4 * PATIENCE)
+
+
+def main(folder: Path, events: int, kills: int) -> None:
+    for seed in range(1, kills + 1):
+        if not (child := os.fork()):
+            run(folder, events, seed)
+            return
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGKILL, f"seed {seed}"
+    run(folder, events, 0)
 
 
 if __name__ == "__main__":

@@ -287,6 +287,27 @@ def test_r30_an_added_actor_that_cannot_start_takes_no_event_away(graph: Graph, 
     assert found == [2]
 
 
+@pytest.mark.parametrize("run", ["inline", "thread"])
+def test_r30_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net: Network, run: Run) -> None:
+    class Late(Broken):
+        def start(self, tick: Tick[None]) -> None:
+            graph.publish(first, 1)
+            super().start(tick)
+
+    net.add("it", double)
+    net.add("total", Total)
+    net.connect("it.out", "total.value")
+    first, found = net.route("it.value"), results(graph, net, "total.out")
+    net.start()
+    with pytest.raises(OSError, match="in use"), net.edit():
+        net.disconnect("it.out", "total.value")
+        net.add("added", Total, run=run)
+        net.connect("it.out", "added.value")
+        net.replace("total", Late, run=run)
+    assert net.drain()
+    assert found == [2]
+
+
 def test_r30_a_network_stops_if_an_edit_cannot_be_undone(graph: Graph, net: Network) -> None:
     works = [True, False, True]
 

@@ -25,28 +25,32 @@ from sample_actors import (
     unexplained,
 )
 
-#: ACTOR_SEEDS=10000 makes the slow tests a long run.
-SEEDS = int(os.environ.get("ACTOR_SEEDS", "200"))
+#: The seeds of all slow tests together. ACTOR_SEEDS=10000 makes them a long run.
+SEEDS = int(os.environ.get("ACTOR_SEEDS", "400"))
 MIXED: list[Run] = ["inline", "thread", "loop"]
+
+
+def share(begin: float, end: float) -> range:
+    return range(round(SEEDS * begin), round(SEEDS * end))
 
 
 @pytest.mark.timeout(max(300, SEEDS))
 @pytest.mark.parametrize(
     ("runs", "seeds", "stored"),
     [
-        pytest.param(["inline"], 30, False, id="inline"),
-        pytest.param(MIXED, 15, False, id="mixed"),
-        pytest.param(["inline"], SEEDS, False, id="many-inline", marks=pytest.mark.slow),
-        pytest.param(MIXED, SEEDS, False, id="many-mixed", marks=pytest.mark.slow),
-        pytest.param(MIXED, SEEDS // 25, True, id="stored", marks=pytest.mark.slow),
-        pytest.param([*MIXED, "process"], SEEDS // 50, False, id="processes", marks=pytest.mark.slow),
+        pytest.param(["inline"], range(30), False, id="inline"),
+        pytest.param(MIXED, range(15), False, id="mixed"),
+        pytest.param(["inline"], share(0, 0.6), False, id="many-inline", marks=pytest.mark.slow),
+        pytest.param(MIXED, share(0.6, 0.975), False, id="many-mixed", marks=pytest.mark.slow),
+        pytest.param(MIXED, share(0.975, 0.995), True, id="stored", marks=pytest.mark.slow),
+        pytest.param([*MIXED, "process"], share(0.995, 1), False, id="processes", marks=pytest.mark.slow),
     ],
 )
 def test_r05_r13_r14_random_networks_match_the_reference(
-    runs: list[Run], seeds: int, stored: bool, tmp_path: Path
+    runs: list[Run], seeds: range, stored: bool, tmp_path: Path
 ) -> None:
     with Keyspace(tmp_path / "desk.db") as store:
-        for seed in range(seeds):
+        for seed in seeds:
             chance = random.Random(seed)
             shapes = shapes_of(chance)
             with Graph() as graph, Network(graph, f"seed-{seed}", store=store if stored else None) as net:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -49,11 +48,8 @@ def store(tmp_path: Path) -> Iterator[Keyspace]:
 )
 def test_r08_after_sigkill_state_outputs_and_inputs_agree(tmp_path: Path, kills: int) -> None:
     events = 30 * kills + 10
-    for seed in [*range(1, kills + 1), 0]:
-        command = [sys.executable, Path(__file__).with_name("killed_network.py"), tmp_path, events, seed]
-        assert subprocess.run([*map(str, command)], check=False).returncode == (
-            -signal.SIGKILL if seed else 0
-        )
+    command = [sys.executable, Path(__file__).with_name("killed_network.py"), tmp_path, events, kills]
+    subprocess.run([*map(str, command)], check=True)
     seen: dict[str, dict[int, str]] = {}
     for name, value, mark in map(str.split, (tmp_path / "log").read_text().splitlines()):
         known = seen.setdefault(name, {})

@@ -25,8 +25,11 @@ pub(super) struct Senders {
 
 impl Senders {
     /// Let blocked actors try again.
+    #[inline]
     pub(super) fn resume(&mut self) {
-        while let Some(id) = self.blocked.pop_first() {
+        while !self.blocked.is_empty()
+            && let Some(id) = self.blocked.pop_first()
+        {
             self.ready.push_back(id);
         }
     }

@@ -256,6 +256,7 @@ impl Engine {
         }
     }
 
+    #[inline]
     fn look(&mut self, gate: u32, bytes: usize, expire: bool) -> Result<(), Refused> {
         let now = self.now;
         let Some(edge) = self.edges.get_mut(&gate) else {

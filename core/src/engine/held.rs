@@ -88,11 +88,16 @@ impl Engine {
     }
 
     /// Continue with everything that now has credit. Returns whether there is work to do.
+    #[inline]
     pub fn resume_held(&mut self) -> bool {
         self.senders.resume();
-        if self.held.mailboxes.is_empty() && self.held.results.is_empty() {
-            return !self.idle();
+        if !self.held.mailboxes.is_empty() || !self.held.results.is_empty() {
+            self.admit_held();
         }
+        !self.idle()
+    }
+
+    fn admit_held(&mut self) {
         let mailboxes = std::mem::take(&mut self.held.mailboxes);
         self.mail.extend(mailboxes);
         let routes: Vec<usize> = self.held.results.keys().copied().collect();
@@ -108,6 +113,5 @@ impl Engine {
                 }
             }
         }
-        !self.idle()
     }
 }

@@ -46,11 +46,6 @@ impl History {
         &mut self.events
     }
 
-    #[inline]
-    pub(super) fn push_brief(&mut self, brief: Brief) {
-        self.briefs.push_back((brief, OnceCell::new()));
-    }
-
     /// The steady time when the oldest event was accepted.
     #[inline]
     pub(super) fn since(&self) -> Option<i64> {
@@ -110,12 +105,15 @@ impl super::Route {
         if self.history_max == 0 {
             return;
         }
-        if self.history.len() == self.history_max {
-            self.history_bytes -= self.history.evict();
-        }
-        let now = brief.ingest;
+        let (now, briefs) = (brief.ingest, &mut self.history.briefs);
         self.history_bytes += brief.payload.len();
-        self.history.push_brief(brief);
+        // Make room first, so that the buffer does not grow.
+        if briefs.len() == self.history_max
+            && let Some((oldest, _)) = &briefs.pop_front()
+        {
+            self.history_bytes -= oldest.payload.len();
+        }
+        briefs.push_back((brief, OnceCell::new()));
         super::trim(self, Some(now));
     }
 }

@@ -132,7 +132,8 @@ impl Engine {
             if let Some((id, why)) = self.failures.pop_front() {
                 return Step::Failed(id, why);
             }
-            if let Some(step) = self.next.take() {
+            // A step is large, so it is moved only if there is one.
+            if let Some(step) = self.next.take_if(|_| true) {
                 return step;
             }
             if let Some(work) = self.stack.pop() {
@@ -456,6 +457,7 @@ impl Engine {
         self.attend(id);
     }
 
+    #[inline]
     pub(super) fn account(&mut self, id: u32, entry: Move) {
         let Move {
             edge,

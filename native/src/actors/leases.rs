@@ -7,6 +7,7 @@ use std::mem::take;
 use std::sync::Mutex;
 use std::time::Instant;
 
+use meshfold_core::operator::inbox::Cause;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 
@@ -23,7 +24,8 @@ struct Running {
     abandoned: bool,
 }
 
-/// Leases ticks until none is left, or one needs more than a commit. `take` returns that one. It can be iterated again.
+/// Leases ticks until none is left, one is not for the method `run`, or one needs more than a commit. `take` returns
+/// such a tick. Then it can be iterated again.
 #[pyclass(frozen, module = "meshfold._native")]
 pub(crate) struct Leases {
     step: Py<StepBase>,
@@ -86,11 +88,23 @@ impl Leases {
         if let Some((lease, memory)) = done {
             step.get().complete(py, lease, &mut results, memory, None)?;
         }
-        let tick = StepBase::lease_into(step, before.filter(is_unshared), results)?;
+        let Some((tick, cause)) = StepBase::lease_into(step, before.filter(is_unshared), results)?
+        else {
+            return Ok(None);
+        };
         let mut running = locked(&self.running);
-        running.tick = tick.clone().map(Bound::unbind);
+        running.tick = Some(tick.clone().unbind());
         running.began = self.timed.then(Instant::now);
-        Ok(tick)
+        Ok((cause == Cause::Events).then_some(tick))
+    }
+
+    /// The tick that was leased and not committed, if there is one.
+    #[getter]
+    fn current(&self, py: Python<'_>) -> Option<Py<TickBase>> {
+        locked(&self.running)
+            .tick
+            .as_ref()
+            .map(|tick| tick.clone_ref(py))
     }
 
     /// Take the tick that was not committed, if there is one. The caller has to settle it.

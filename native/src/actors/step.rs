@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use meshfold_core::engine::Engine;
-use meshfold_core::operator::inbox::{Emit, Phase, Verdict};
+use meshfold_core::operator::inbox::{Cause, Emit, Phase, Verdict};
 use meshfold_core::operator::{Operator, load, save};
 use meshfold_core::payload::Payload;
 use pyo3::exceptions::PyValueError;
@@ -107,18 +107,19 @@ impl StepBase {
     }
 
     /// Lease the next tick. It reuses a committed tick of this step, if there is one, and an empty list of results.
+    #[inline]
     pub(super) fn lease_into<'py>(
         slf: &Bound<'py, Self>,
         spare: Option<Bound<'py, TickBase>>,
         results: Vec<Emit>,
-    ) -> PyResult<Option<Bound<'py, TickBase>>> {
+    ) -> PyResult<Option<(Bound<'py, TickBase>, Cause)>> {
         let tick = spare.map_or_else(|| Self::first_tick(slf), Ok)?;
         let mut fields = tick.try_borrow_mut()?;
         fields.results = results;
         let leased = slf
             .get()
             .fill(&mut slf.get().graph()?.state().engine, &mut fields);
-        Ok(leased.map(|()| tick))
+        Ok(leased.map(|()| (tick, fields.cause)))
     }
 
     /// Do what `commit` does, with the parts of a tick. `results` is empty afterwards.

@@ -226,6 +226,15 @@ class InstalledActor(Closing):
         member.actor.wiring = wiring
         return wiring.connected == self.wiring.connected or not isinstance(member.actor, NativeActor)
 
+    def hands_over_to(self, member: Member, wiring: Wiring) -> bool:
+        """Return whether a replacement has a start that can fail, and can collect the events of this actor meanwhile."""
+        starts = member.run != "native" and (member.run != "inline" or member.actor.defines("start"))
+        reads = all(
+            own in member.inputs and wiring.routes[own] == self.wiring.routes[own]
+            for own in self.member.inputs
+        )
+        return starts and reads and member.key is self.member.key
+
     def open(self) -> None:
         """Let the worker and the timers run."""
         if self.worker is not None:

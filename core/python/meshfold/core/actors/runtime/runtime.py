@@ -1,15 +1,19 @@
 """Brings a graph to the state that a topology describes. Starting, editing and stopping are all the same change.
 
-1. Additional actors start. The workers of actors that leave end their ticks.
-2. Between two turns, these actors are saved, and operators and connections are exchanged. No event is on its way then.
-3. The other new actors start. If one cannot, the change is made again in reverse.
+1. Additional actors start, unconnected. The workers of actors that leave end their ticks.
+2. Replacements take over the events of their predecessors and start, but run no tick yet.
+3. Between two turns, the other operators and all connections are exchanged. No event is on its way then. Actors that have
+   new addresses start.
 4. Workers and timers run, and waiting events are delivered.
+
+If an actor cannot start, the change is made again in reverse.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -31,6 +35,8 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from meshfold.core.actors.design.member import Member
     from meshfold.core.actors.spec import ConnectionSpec, Crossing, Placement
     from meshfold.core.graph import Graph
@@ -235,7 +241,8 @@ class Runtime:
             if name not in self.actors or not self.actors[name].stays(member, wiring):
                 coming[name] = (member, wiring)
         leaving = [actor for name, actor in self.actors.items() if name in coming or name not in members]
-        early = self._start_early(coming, held) if self.running else []
+        added = [name for name in coming if members[name].key not in self.begun and name not in self.actors]
+        early = self._start_early(added, coming, held)
         wires, placement = _wires(topology, members), self._placement
         if placement is not None:
             placement.prepare(self._crossings(topology))
@@ -249,6 +256,11 @@ class Runtime:
         if self.store is not None:
             held.enter_context(self.store.lock)
         self.backlog.shut()
+        replaced = [
+            one.name for one in leaving if one.name in coming and one.hands_over_to(*coming[one.name])
+        ]
+        early += self._start_early(replaced, coming, held)
+        leaving = [actor for actor in leaving if self.actors[actor.name] is actor]
 
         def exchange() -> None:
             self._exchange(leaving, coming, wires, last)
@@ -257,32 +269,30 @@ class Runtime:
         between_turns(self._graph, exchange)
         if placement is not None and members:
             placement.restore(self._initial)
-        new = [self.actors[name] for name in coming]
-        for actor in new:
-            if actor.worker is not None:
-                actor.worker.start()
+        new = self._start(coming)
         if placement is not None:
             placement.open()
         return [*early, *new]
 
     def _start_early(
-        self, coming: dict[str, tuple[Member, Wiring]], held: contextlib.ExitStack
+        self, names: list[str], coming: dict[str, tuple[Member, Wiring]], held: contextlib.ExitStack
     ) -> list[InstalledActor]:
-        """Take the additional actors from `coming` and start them unconnected, so that one that fails gets no event."""
-        names = [
-            name
-            for name, (member, _) in coming.items()
-            if member.key not in self.begun and name not in self.actors
-        ]
-        added = {name: coming.pop(name) for name in names}
-        if added:
-            if self.store is not None:
-                held.enter_context(self.store.lock)
-            between_turns(self._graph, lambda: self._exchange([], added, dict.fromkeys(self._edges), False))
-        for name in added:
-            if (worker := self.actors[name].worker) is not None:
-                worker.start()
-        return [self.actors[name] for name in added]
+        """Take actors from `coming` and start them before any connection changes, so that a failure loses no event."""
+        if not names or not self.running:
+            return []
+        early = {name: coming.pop(name) for name in names}
+        before = [self.actors[name] for name in names if name in self.actors]
+        if self.store is not None:
+            held.enter_context(self.store.lock)
+        between_turns(self._graph, lambda: self._exchange(before, early, dict.fromkeys(self._edges), False))
+        return self._start(names)
+
+    def _start(self, names: Iterable[str]) -> list[InstalledActor]:
+        actors = [self.actors[name] for name in names]
+        for actor in actors:
+            if actor.worker is not None:
+                actor.worker.start()
+        return actors
 
     def _exchange(
         self,
@@ -332,13 +342,7 @@ class Runtime:
         if link.durable and self.store is not None:
             self._edges[wire] = self.store.spool(source, sink)
             return
-        given = link.flow or FlowPolicy()
-        flow = dataclasses.replace(
-            given,
-            backpressure=given.backpressure or "propagate",
-            async_boundary="queued" if link.queued and not link.durable else "inline",
-        )
-        self._edges[wire] = self._graph.connect(source, sink, flow=flow)
+        self._edges[wire] = self._graph.connect(source, sink, flow=_flow(link.flow, queued=link.queued))
 
     def _disconnect(self, wire: _Wire) -> None:
         edge = self._edges.pop(wire)
@@ -432,6 +436,15 @@ class Runtime:
         return self.backlog.delivered, sum(
             edge.delivered for edge in self._edges.values() if isinstance(edge, Spool)
         )
+
+
+@functools.lru_cache(maxsize=64)
+def _flow(given: FlowPolicy | None, *, queued: bool) -> FlowPolicy:
+    """Return the policy of a connection. Backpressure and the queue do not depend on the defaults of the graph."""
+    given = given or FlowPolicy()
+    return dataclasses.replace(
+        given, backpressure=given.backpressure or "propagate", async_boundary="queued" if queued else "inline"
+    )
 
 
 def _wires(topology: Topology, here: dict[str, Member]) -> dict[_Wire, None]:

@@ -91,11 +91,10 @@ class Worker:
         run = self._step.actor.run if self._alive else self._call
         try:
             for tick in leases:
-                if tick.method == "run":
-                    run(tick)
-                else:
-                    self._call(tick)
+                run(tick)
                 del tick  # so that the next tick can reuse the object
+            if (other := leases.current) is not None and other.method != "run":
+                self._call(other)
         except BaseException as error:  # noqa: BLE001 - the policy decides
             return error
         return None
