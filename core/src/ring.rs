@@ -91,7 +91,7 @@ impl Ring {
                     return false;
                 }
                 Overflow::DropOldest => {
-                    self.drop(self.replays, Iterator::next, DropReason::OverflowOldest)
+                    self.drop(self.replays, Iterator::next, DropReason::OverflowOldest);
                 }
                 Overflow::Latest => self.drop(
                     self.queue.len() - 1,

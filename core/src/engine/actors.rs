@@ -36,8 +36,15 @@ impl Senders {
 }
 
 impl Node {
+    /// Return the inbox, if the node is an actor. In a pipeline, the stage after an inbox is an ordinary one.
     #[inline]
-    pub(super) fn inbox(&mut self) -> Option<&mut Inbox> {
+    pub(super) fn actor_inbox(&mut self) -> Option<&mut Inbox> {
+        let acts = &*self.label == "actor";
+        self.inbox().filter(|_| acts)
+    }
+
+    #[inline]
+    fn inbox(&mut self) -> Option<&mut Inbox> {
         self.operator(0)?.inbox()
     }
 

@@ -233,7 +233,7 @@ impl Engine {
                 Kind::Direct => self.observers.push_back((id, event.clone(), false)),
                 Kind::Mail(_) => self.post(id, event),
                 Kind::Forward(..) | Kind::Port(..) => {
-                    self.line_up(id, Arriving::Event(event.clone()))
+                    self.line_up(id, Arriving::Event(event.clone()));
                 }
             }
         }
@@ -398,7 +398,7 @@ impl Engine {
             let operator = match &mut at.run {
                 Run::Foreign(function) => {
                     let function = Some(*function);
-                    if stage == 1 && node.inbox().is_some() {
+                    if stage == 1 && node.actor_inbox().is_some() {
                         return Some(Step::Tick(id, item.into()));
                     }
                     return Some(Step::Apply(Box::new(Call {

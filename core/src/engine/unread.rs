@@ -87,7 +87,7 @@ impl Engine {
         reader.entered = brief.id;
         let value = if !reader.stages.get(stage).is_some_and(|at| at.takes_events) {
             Value::decode(codec, Some(&brief.payload), edge.route)
-        } else if let Some(inbox) = reader.inbox().filter(|inbox| inbox.takes_briefs()) {
+        } else if let Some(inbox) = reader.actor_inbox().filter(|inbox| inbox.takes_briefs()) {
             if inbox.is_direct() {
                 self.next = Some(Step::Tick(node, Inputs::One(port, brief.clone())));
                 return None;

@@ -546,7 +546,7 @@ def install_operator(
     graph: GraphBase,
     spec: str,
     routes: list[Route[Any]],
-    functions: list[list[tuple[str, Callable[..., Any]]]],
+    functions: Sequence[Sequence[tuple[str, Callable[..., Any]]]],
     observer: Callable[[Any], Any] | None,
 ) -> int: ...
 def operators(graph: GraphBase) -> list[OperatorInfo]: ...

@@ -48,7 +48,8 @@ def escape_token(text: str) -> str:
             fix=f"use at most {TOKEN_BYTES_MAX} bytes",
             item=text,
         )
-    return token
+    # Many routes have the same owner or stream.
+    return text if token == text and type(text) is str else token
 
 
 def unescape_token(token: str) -> str:

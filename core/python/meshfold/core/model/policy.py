@@ -111,6 +111,11 @@ def builtin_policy(r: Route[Any]) -> FlowPolicy:
         credit = "control"
     elif r.addr.plane == "debug":
         credit = "debug"
+    return _builtin(credit)
+
+
+@lru_cache
+def _builtin(credit: str) -> FlowPolicy:
     return FlowPolicy("propagate", credit, "none", "inline", "reject")
 
 

@@ -79,7 +79,7 @@ def spec_text(name: str, spec: dict[str, Any]) -> str:
     :raises WiringError: if a setting is not a finite number, a text or a bool
     """
     try:
-        return json.dumps(spec, default=_scalar, allow_nan=False)
+        return json.dumps(spec, default=_scalar, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError) as error:
         raise WiringError(
             f"{name}: {error}", fix="use finite numbers and texts as settings", item=name

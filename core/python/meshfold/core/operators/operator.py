@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 __all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator", "sum_counters")
 
 #: For each stage of Python functions, the functions and how each is called.
-Functions = list[list[tuple[str, Callable[..., Any]]]]
+Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]
 
 
 @dataclass(frozen=True, slots=True)

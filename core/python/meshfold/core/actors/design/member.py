@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
 import inspect
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ __all__ = ("DEAD_LETTERS", "Member", "another", "make_member", "settings_of")
 DEAD_LETTERS: Final = "dead_letters"
 #: The most threads or processes of an actor, and the most ticks that run at once in a loop.
 _CONCURRENCY_MAX: Final = 1024
+_NO_MEMORY: Final = Memory(None, {})
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +39,7 @@ class Member:
     """An actor in a network. It has no name, so that it can get another one.
 
     :param spec: how it was added, with what it inherits from subgraphs
+    :param ports: the inputs, then the outputs
     :param types: the schemas that were given for generic ports
     :param memory: its state before the first tick
     :param given: whether it was added as an instance
@@ -47,17 +50,13 @@ class Member:
     spec: ActorSpec
     run: Run | Literal["native"]
     policies: list[Policy]
-    inputs: dict[str, In[Any]]
-    outputs: dict[str, Out[Any]]
+    inputs: Mapping[str, In[Any]]
+    outputs: Mapping[str, Out[Any]]
+    ports: Mapping[str, In[Any] | Out[Any]]
     types: Mapping[str, Schema[Any]]
     memory: Memory
     given: bool
     key: object
-
-    @property
-    def ports(self) -> dict[str, In[Any] | Out[Any]]:
-        """The inputs, then the outputs."""
-        return {**self.inputs, **self.outputs}
 
     @property
     def streams(self) -> bool:
@@ -115,12 +114,28 @@ def make_member(
     awaits = any(inspect.iscoroutinefunction(getattr(actor, hook)) for hook in HOOKS if actor.defines(hook))
     run = "native" if isinstance(actor, NativeActor) else spec.run or ("loop" if awaits else actor.runs)
     member = Member(
-        actor, spec, run, policies, inputs, outputs, types, _memory(actor, name), actor is source, object()
+        actor,
+        spec,
+        run,
+        policies,
+        _shared(*inputs.items()),
+        _shared(*outputs.items()),
+        _shared(*inputs.items(), *outputs.items()),
+        types,
+        _memory(actor, name),
+        actor is source,
+        object(),
     )
     if member.streams and (run, spec.run) == ("inline", None):
         member.run = "thread"
     _check_run(name, member, awaits)
     return member
+
+
+@functools.lru_cache(maxsize=64)
+def _shared(*ports: tuple[str, Any]) -> Mapping[str, Any]:
+    """Return ports as a mapping that all actors of a class share."""
+    return dict(ports)
 
 
 def another(source: object, name: str) -> object:
@@ -187,7 +202,7 @@ def _config(actor: Actor, name: str, settings: dict[str, Any]) -> Any:
 def _memory(actor: Actor, name: str) -> Memory:
     kind = getattr(actor, "State", None)
     if kind is None:
-        return Memory(None, {})
+        return _NO_MEMORY
     try:
         memory = Memory(kind(), {})
         dataclasses.fields(kind)

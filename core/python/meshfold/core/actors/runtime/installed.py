@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold.core.actors.policy import Skip
-from meshfold.core.actors.ports import ByKey
 from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.actors.runtime.inbox import describe_inbox
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
 from meshfold.core.actors.runtime.stream_step import StreamStep
 from meshfold.core.actors.runtime.template_supervisor import TemplateSupervisor
@@ -22,7 +21,7 @@ from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.engine_spec import EngineSpec
 from meshfold.core.operators.operator import Installed, install
-from meshfold.core.operators.stage import Port, Stage
+from meshfold.core.operators.stage import Stage
 
 if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
@@ -101,12 +100,12 @@ class InstalledActor(Closing):
             if native.stages[-1].kind == "template":
                 self._supervisor = TemplateSupervisor(host.graph, name, member.policies, host.reports)
                 native = self._supervisor.supervised(native)
+            self.number = self._install_stages(native)
         elif (function := self._plain_function(saved)) is not None:
             stage = Stage("foreign", {"way": "map"}, function=function)
-            native, self._form = Native([stage], *member.ports), "function"
+            self.number, self._form = self._install_stages(Native([stage], *member.ports)), "function"
         else:
-            native, self._form = self._with_step(saved), _INBOX
-        self.number = self._install(native)
+            self.number, self._form = self._install_step(saved), _INBOX
         try:
             if saved is not None:
                 self._load(saved)
@@ -123,8 +122,8 @@ class InstalledActor(Closing):
         )
         return function_of(member.actor) if direct and maps and not (saved and saved.waiting) else None
 
-    def _with_step(self, saved: Saved | None) -> Native:
-        """Make the step and, unless each tick can run in the turn of its events, the worker. Return the stages."""
+    def _install_step(self, saved: Saved | None) -> int:
+        """Make the step and, unless each tick can run in the turn of its events, the worker. Install them."""
         host, member, routes = self._host, self.member, self.wiring.routes
         kind = StreamStep if member.streams else LocalStep
         self.step = step = kind(host.graph, self.name, member.actor, member.ports, host.reports)
@@ -142,26 +141,15 @@ class InstalledActor(Closing):
         plain = member.policies == [Skip()] and not any(map(member.actor.defines, HOOKS[1:]))
         if step.waits or step.stored or not plain or (saved is not None and saved.queued):
             step.queued, self.worker = True, _worker_class(member.run)(step, member)
-        tick = _waiting_rule(member)
-        inputs = [tick["wait"], tick.get("by")] if len(member.inputs) > 1 else []
-        inputs += [(own, routes[own].schema.id) for own in member.inputs]
-        config = {
-            "tick": tick if member.inputs else None,
-            "inputs": hashlib.sha256(repr(inputs).encode()).hexdigest()[:16],
-            "outputs": [f"{own} {routes[own].schema.id.hex()}" for own in member.outputs],
-            "taints": [*member.actor.taints] or None,
-            "direct": not step.queued or None,
-            "stored": step.stored or None,
-            "parallel": step.concurrent or None,
-        }
-        ports = tuple(Port(number, routes[own]) for number, own in enumerate(member.inputs))
-        sides = {str(number): routes[own] for number, own in enumerate(member.outputs)}
+        spec = describe_inbox(f"{host.network}/{self.name}", member, routes, step)
         function: Any = step
-        return Native(
-            [Stage("inbox", config, ports, sides), Stage("foreign", {"way": "tick"}, function=function)]
-        )
+        hooks = (("failed", self._failed), ("state", Checkpointed(step)))
+        wake = () if self.worker is None else (("wake", self.worker.wake),)
+        functions = ((("tick", function),), hooks + wake)
+        step.number = install(host.graph, Installed(spec, tuple(routes.values()), functions, None, self))
+        return step.number
 
-    def _install(self, native: Native) -> int:
+    def _install_stages(self, native: Native) -> int:
         plan, routes = EngineSpec(), self.wiring.routes
         if native.source is not None:
             plan.inputs.append({"route": plan.place(routes[native.source])})
@@ -171,13 +159,9 @@ class InstalledActor(Closing):
             f"{self._host.network}/{self.name}", "actor", routes[native.sink] if native.sink else None
         )
         hooks: list[tuple[str, Callable[..., Any]]] = [("failed", self._failed)]
-        hooks += [] if self.step is None else [("state", Checkpointed(self.step))]
-        hooks += [] if self.worker is None else [("wake", self.worker.wake)]
         number = install(
             self._host.graph, Installed(spec, tuple(plan.routes), [*plan.functions, hooks], None, self)
         )
-        if self.step is not None:
-            self.step.number = number
         if self._supervisor is not None:
             self._supervisor.number = number
         return number
@@ -279,14 +263,6 @@ class InstalledActor(Closing):
         if self.worker is not None:
             self.worker.halt()
             self.worker.join(time.monotonic())
-
-
-def _waiting_rule(member: Member) -> dict[str, Any]:
-    """Return the settings of the operator `tick`."""
-    wait, capacity = member.actor.wait, [port.capacity for port in member.inputs.values()]
-    if isinstance(wait, ByKey):
-        return {"wait": "by_key", "capacity": capacity, "by": [wait.key.form] * len(capacity)}
-    return {"wait": wait if len(capacity) > 1 else "any", "capacity": capacity}
 
 
 def _worker_class(run: str) -> type[Worker]:

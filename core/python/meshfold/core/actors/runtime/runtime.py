@@ -236,7 +236,7 @@ class Runtime:
         for name, member in members.items():
             routes = {own: topology.route(f"{name}.{own}") for own in member.ports}
             wiring = Wiring(
-                routes, frozenset(own for own in routes if f"{name}.{own}" in wired), self._shared
+                routes, _shared_set(*[own for own in routes if f"{name}.{own}" in wired]), self._shared
             )
             if name not in self.actors or not self.actors[name].stays(member, wiring):
                 coming[name] = (member, wiring)
@@ -314,22 +314,28 @@ class Runtime:
             self.store.collect(last=True)
         saved = self._saved | {actor.member.key: (actor.name, actor.save()) for actor in leaving}
         new: dict[str, InstalledActor] = {}
-        with contextlib.ExitStack() as undo:
-            for wire, edge in gone.items():
-                # Only connections without a queue can be part of a cycle in the engine.
-                if not wire[0].queued:
-                    edge.close()
-                    undo.callback(self._connect, wire)
+        # Only connections without a queue can be part of a cycle in the engine.
+        cut, missing = (
+            [wire for wire in gone if not wire[0].queued],
+            [wire for wire in wires if wire not in self._edges],
+        )
+        for wire in cut:
+            gone[wire].close()
+        try:
             for name, (member, wiring) in coming.items():
                 new[name] = InstalledActor(
                     self._host, name, member, wiring, saved.pop(member.key, ("", None))[1]
                 )
-                undo.callback(new[name].remove)
-            for wire in wires:
-                if wire not in self._edges:
-                    self._connect(wire)
-                    undo.callback(self._disconnect, wire)
-            undo.pop_all()
+            for wire in missing:
+                self._connect(wire)
+        except BaseException:
+            for wire in self._edges.keys() & missing:
+                self._disconnect(wire)
+            for actor in new.values():
+                actor.remove()
+            for wire in cut:
+                self._connect(wire)
+            raise
         for wire in gone:
             self._disconnect(wire)
         for actor in leaving:
@@ -445,6 +451,11 @@ def _flow(given: FlowPolicy | None, *, queued: bool) -> FlowPolicy:
     return dataclasses.replace(
         given, backpressure=given.backpressure or "propagate", async_boundary="queued" if queued else "inline"
     )
+
+
+@functools.lru_cache(maxsize=64)
+def _shared_set(*ports: str) -> frozenset[str]:
+    return frozenset(ports)
 
 
 def _wires(topology: Topology, here: dict[str, Member]) -> dict[_Wire, None]:
