@@ -44,13 +44,8 @@ from sample_actors import (
 
 
 @pytest.fixture
-def clock() -> ManualClock:
-    return ManualClock()
-
-
-@pytest.fixture
-def graph(clock: ManualClock) -> Graph:
-    return Graph(name="kiln", clock=clock)
+def graph() -> Graph:
+    return Graph(name="kiln", clock=ManualClock())
 
 
 @pytest.fixture

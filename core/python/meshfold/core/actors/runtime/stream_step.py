@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from meshfold.core.actors.ports import In, Out
-from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.actors.report import NetworkEvent
 from meshfold.core.actors.runtime.step import LocalStep
 from meshfold.core.actors.streams.frames import STREAMS_MAX, Frame
 from meshfold.core.actors.streams.reader import TIMEOUT_S, ByteStream
@@ -18,11 +18,7 @@ from meshfold.core.actors.tick import Ending, Tick
 from meshfold.core.errors import MeshfoldError, QueueFull, WiringError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from meshfold.core.actors.actor import Actor
     from meshfold.core.actors.runtime.stream_ports import StreamPorts
-    from meshfold.core.kernel.kernel import Kernel
 
 __all__ = ("StreamStep",)
 
@@ -55,15 +51,8 @@ class StreamStep(LocalStep):
     tick_class = _StreamTick
     streams: StreamPorts
 
-    def __init__(
-        self,
-        graph: Kernel,
-        name: str,
-        actor: Actor,
-        ports: Mapping[str, In[Any] | Out[Any]],
-        reports: Reports,
-    ) -> None:
-        super().__init__(graph, name, actor, ports, reports)
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
         self._held: dict[Tick[Any], _Held] = {}
 
     def reader(self, tick: Tick[Any], port: In[Any] | str) -> ByteStream | None:
