@@ -40,6 +40,7 @@ async def _status(node: Any) -> dict[str, Any]:
         "mesh": node.session.runtime.context.mesh,
         "nodes": [
             {key: found[key] for key in ("name", "id", "incarnation", "pid", "rejected")}
+            | {"server": found.get("server", "")}
             for found in answers.values()
         ],
         "groups": groups,
@@ -62,10 +63,15 @@ def _on_screen(document: dict[str, Any]) -> list[str]:
 
 
 def _lines(document: dict[str, Any]) -> list[str]:
+    clustered = len({node.get("server") for node in document["nodes"]}) > 1
     width = max([12, *(len(node["name"]) for node in document["nodes"])])
     return [
         f"mesh {document['mesh']}",
-        *(f"{node['name']:<{width}} {node['id']}  pid {node['pid']}" for node in document["nodes"]),
+        *(
+            f"{node['name']:<{width}} {node['id']}  pid {node['pid']}"
+            + (f"  server {node['server'][:24]}" if clustered else "")
+            for node in document["nodes"]
+        ),
         *(_group(group) for group in document["groups"]),
         *(f"problem: {problem}" for problem in document["problems"]),
         *unanswered(document["silent"]),

@@ -127,6 +127,7 @@ class NodeHandlers:
             "pid": os.getpid(),
             "host": self._host,
             "site": runtime.subjects.site,
+            "server": str(runtime.transport.server.get("server_name") or ""),
             "disk": self._disk(),
             "now_ms": runtime.clock.now_ms(),
             "delay_ms": max(runtime.problems.delays_ms),

@@ -48,6 +48,7 @@ class _Machine(TypedDict, total=False):
     site: str
     disk: _Disk | None
     delay_ms: int
+    server: str
     work: list[_Task]
 
 

@@ -16,6 +16,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, Tr
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
+from meshfold.mesh.transport.server_order import local_first
 from nats import errors
 
 __all__ = ("Connection", "Interest")
@@ -121,6 +122,7 @@ class Connection:
             raise
         # From now on the client reconnects by itself, until its login expires.
         self.client.options["max_reconnect_attempts"] = -1
+        self.client.options["dont_randomize"] = False
         version = self.client.server_version()
         if too_old(version):
             await self.abandon()
@@ -131,7 +133,8 @@ class Connection:
 
     async def _dial(self) -> None:
         await self.client.connect(
-            list(self._urls),
+            local_first(self._urls),
+            dont_randomize=True,
             name=self._name,
             inbox_prefix=self._inbox_prefix.encode(),
             error_cb=self._on_error,
