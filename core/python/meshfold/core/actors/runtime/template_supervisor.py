@@ -46,7 +46,7 @@ class TemplateSupervisor:
         """Return the stages to install. They are the same with every policy, so that each can load the state of another."""
         stages, policies = [*native.stages], self._escalation.policies
         if policies != [Skip()]:
-            more = {
+            more: dict[str, dict[str, Any]] = {
                 "tick": {"queued": True},
                 "template": {"queue": CAPACITY_EVENTS, "latest": stages[0].config.get("wait") == "latest"},
             }
