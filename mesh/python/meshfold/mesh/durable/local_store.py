@@ -21,7 +21,6 @@ __all__ = ("LocalStore", "Row", "Totals")
 T = TypeVar("T")
 _Work = Callable[[sqlite3.Connection], object]
 
-#: The log is short, so that it is soon overwritten. That is faster to sync than appending.
 _SETUP: Final = """
 PRAGMA page_size = 16384;
 PRAGMA locking_mode = EXCLUSIVE;
@@ -29,7 +28,6 @@ PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
 PRAGMA fullfsync = ON;
 PRAGMA secure_delete = OFF;
-PRAGMA wal_autocheckpoint = 128;
 PRAGMA journal_size_limit = 33554432;
 CREATE TABLE IF NOT EXISTS outbox (route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number));
 CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
