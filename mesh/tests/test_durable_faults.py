@@ -14,6 +14,7 @@ import signal
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from meshfold.core import Schema, route
@@ -220,6 +221,24 @@ async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_di
                 adder.kill()
                 await adder.communicate(b"")
         assert values(seen) == list(range(1, shared.counters["offered"] + 1))
+
+
+async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outgoing, "STAGED_MAX", 1)
+    async with mesh.node("hub") as hub:
+        own = route("hub", "line", "own", schema=Schema.int())
+        shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
+        with monkeypatch.context() as full:
+            write = Mock(side_effect=StoreUnavailable("the disk is full", because="full"))
+            full.setattr("meshfold.mesh.durable.local_store.LocalStore.write", write)
+            hub.graph.publish(own, 1)
+            await eventually(lambda: write.called)
+            hub.graph.publish(own, 2)
+            tried = write.call_count
+            await eventually(lambda: write.call_count > tried + 1)
+        await eventually(lambda: not shared.counters["pending"])
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from meshfold.core import Schema, route
@@ -132,3 +133,21 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
             await hub.session.responder.answer_self(
                 "keys_of", {"identity": runtime.identity.raw.hex(), "wrap": ""}
             )
+
+
+@pytest.mark.slow
+async def test_credentials_that_met_a_full_disk_are_saved_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
+        await machines.join("edge")
+        edge = machines.nodes["edge"].session
+        with monkeypatch.context() as full:
+            full.setattr(
+                type(edge.runtime.store), "save", Mock(side_effect=OSError("No space left on device"))
+            )
+            await operator.session.voter_client.ask("voter_grace", {"seconds": 30 * 86_400}, WAIT_S)
+            await until(lambda: "cannot be saved" in str(edge.runtime.problems.lines()))
+        edge.credentials.refresh_soon()
+        await until(lambda: "cannot be saved" not in str(edge.runtime.problems.lines()))
+        assert len(list((tmp_path / "edge").glob("*.grant"))) == len(edge.runtime.grants) > 1

@@ -142,7 +142,7 @@ class DurableShare(Bridge):
 
     def stage(self, events: int) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
-        left, disk_fails = events, self._committer.error is not None
+        left = events
         if not left:
             return True
         # A cut needs all output up to it, and its rows leave the outbox only after it. So it may exceed the outbox's size.
@@ -164,7 +164,7 @@ class DurableShare(Bridge):
                 self.staged.append(self.outbox.add(frames, batch.count, stamp >> 16))
             except TooLarge:
                 self._too_large += batch.count
-        if self._tap.pending and not disk_fails:
+        if self._tap.pending:
             self._committer.wake()
         return True
 

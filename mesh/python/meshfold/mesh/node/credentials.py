@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -62,6 +63,8 @@ GRANTLESS_S: Final = 5.0
 #: If the server refuses the login, the node asks for a new one at once, and then after pauses that double up to the maximum.
 REFUSED_S_MIN: Final = 0.5
 REFUSED_S_MAX: Final = 30.0
+#: Renewals of identities that wait for a full disk. Beyond that the oldest is dropped.
+UNSAVED_MAX: Final = 64
 
 
 class Credentials:
@@ -93,6 +96,9 @@ class Credentials:
         #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
+        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
+        self._unsaved_grants: set[bytes] = set()
+        self._unsaved: deque[Callable[[], None]] = deque(maxlen=UNSAVED_MAX)
         #: voters and grace period at the last refresh; login and saved keys depend on them
         self._terms: tuple[bytes, int] | None = None
         runtime.login_current.set()
@@ -224,7 +230,7 @@ class Credentials:
         Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds the new grants. Then
         it is saved.
         """
-        runtime, directory, problems = self._runtime, self._runtime.directory, self._runtime.problems
+        runtime, problems = self._runtime, self._runtime.problems
         runtime.known_voters.take(VoterState.decode(bytes.fromhex(document["voter_state"])))
         record = PolicyRecord.parse(bytes.fromhex(document["policy"]))
         if record.voters != voters_hash(runtime.voters):
@@ -246,18 +252,36 @@ class Credentials:
             with contextlib.suppress(FrameRejected):
                 runtime.book.add(grant, now_ms)
                 problems.clear(f"grant {grant.hash.hex()[:12]}")
-        for save in renewed:
-            await asyncio.to_thread(save)
+        self._unsaved_grants.update(grant.hash for grant in fresh)
+        self._unsaved += renewed
         try:
-            changed = await asyncio.to_thread(
-                runtime.store.save, fresh, directory.trust, document["login"], record.grace_ms // 1000
+            changed = await self._save(document["login"], record.grace_ms)
+        except OSError as error:
+            self._incomplete = True
+            problems.report(
+                "credentials", f"new credentials cannot be saved: {error}; make room, or check the disk"
             )
+            return False
+        problems.clear("credentials")
+        return changed
+
+    async def _save(self, login: str, grace_ms: int) -> bool:
+        """Write a login, and what else is not on disk yet. Return whether the login has new rights."""
+        runtime = self._runtime
+        while self._unsaved:
+            await asyncio.to_thread(self._unsaved[0])
+            self._unsaved.popleft()
+        grants = [grant for grant in runtime.grants.values() if grant.hash in self._unsaved_grants]
+        save = partial(runtime.store.save, grants, runtime.directory.trust)
+        try:
+            changed = await asyncio.to_thread(save, login, grace_ms // 1000)
+            runtime.problems.clear("login")
         except FrameRejected as error:
             # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
             self._incomplete = True
-            problems.report("login", f"the login that a voter sent was not taken: {error}")
-            return await asyncio.to_thread(runtime.store.save, fresh, directory.trust, "")
-        problems.clear("login")
+            runtime.problems.report("login", f"the login that a voter sent was not taken: {error}")
+            changed = await asyncio.to_thread(save, "")
+        self._unsaved_grants.clear()
         return changed
 
     def _apply_identities(self, document: dict[str, Any]) -> list[Callable[[], None]]:
