@@ -1,6 +1,7 @@
 //! The reading end of a bounded queue, for streams, queued observers and taps.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use meshfold_core::batch;
 use meshfold_core::registry::TRUST_MIXED_SOURCES;
@@ -9,7 +10,7 @@ use meshfold_core::rows::{Events, Rows};
 use meshfold_core::trace::SpanRecord;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyIterator};
 
 use crate::event::{Event, taint_names};
 use crate::graph::GraphBase;
@@ -56,8 +57,49 @@ impl Batch {
     }
 }
 
+/// Iterates over the events of a queue. No Python code runs while events wait.
+#[pyclass(frozen, module = "meshfold._native")]
+struct QueueIterator {
+    queue: Py<Queue>,
+    later: Py<PyIterator>,
+    ended: AtomicBool,
+}
+
+#[pymethods]
+impl QueueIterator {
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.queue)?;
+        visit.call(&self.later)
+    }
+
+    fn __iter__(this: Py<Self>) -> Py<Self> {
+        this
+    }
+
+    fn __next__<'py>(&self, py: Python<'py>) -> PyResult<Option<Bound<'py, PyAny>>> {
+        if self.ended.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        if let Some(event) = self.queue.get().pop(py)? {
+            return Ok(Some(Bound::new(py, event)?.into_any()));
+        }
+        let next = self.later.bind(py).clone().next().transpose()?;
+        self.ended.fetch_or(next.is_none(), Ordering::Relaxed);
+        Ok(next)
+    }
+}
+
 #[pymethods]
 impl Queue {
+    /// Return an iterator over the events. When the queue is empty, it takes one from `later`, and ends with it.
+    fn iterate(this: Py<Self>, later: Py<PyIterator>) -> QueueIterator {
+        QueueIterator {
+            queue: this,
+            later,
+            ended: AtomicBool::new(false),
+        }
+    }
+
     /// The number of the edge.
     #[getter]
     fn edge(&self) -> u32 {
@@ -74,18 +116,22 @@ impl Queue {
         let (taken, gate) = {
             let mut state = graph.state();
             let taken = state.engine.ring(self.edge).and_then(Ring::pop);
-            (taken, state.is_gate(self.edge))
+            let event = |inner| (state.route_of(py, Arc::as_ref(&inner)), inner);
+            (taken.map(event), state.is_gate(self.edge))
         };
         if gate {
             graph.takes(py, self.edge, "")?;
         }
-        let Some(taken) = taken else {
+        let Some((route, inner)) = taken else {
             return Ok(None);
         };
         if gate {
             graph.let_on(py)?;
         }
-        graph.event(py, taken).map(Some)
+        match route {
+            Some(route) => Ok(Some(Event::new(inner, route))),
+            None => graph.event(py, inner).map(Some),
+        }
     }
 
     /// Take up to `max` events.

@@ -3,7 +3,7 @@
 Functions and classes without a docstring are internal. The Rust sources of `native/src` document them.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from os import PathLike
 from pathlib import Path
 from typing import Any, Final, Generic, Literal, Self, TypeAlias, TypeVar, Unpack, final, overload
@@ -316,6 +316,7 @@ class Queue:
     def pending(self) -> int: ...
     @property
     def open(self) -> bool: ...
+    def iterate(self, later: Iterator[Event[Any]]) -> Iterator[Event[Any]]: ...
     def pop(self) -> Event[Any] | None: ...
     def take(self, max: int) -> list[Event[Any]]: ...
     def take_columns(

@@ -19,18 +19,6 @@ __all__ = ("Stream",)
 T = TypeVar("T")
 
 
-class _Events(Blocking[Event[T]]):
-    """Takes a waiting event from the queue without a further Python call."""
-
-    def __init__(self, stream: Stream[T], queue: Queue, timeout: float | None) -> None:
-        super().__init__(stream.poll, stream.wait, timeout)
-        self._queue = queue
-
-    def __next__(self) -> Event[T]:
-        event = None if self._over else self._queue.pop()
-        return super().__next__() if event is None else event
-
-
 class Stream(Edge, Readable[Event[T]], Generic[T]):
     """The events of a route, in order. Made by `Kernel.stream`.
 
@@ -64,7 +52,7 @@ class Stream(Edge, Readable[Event[T]], Generic[T]):
         :param timeout: end after this many seconds without an event. None: wait without limit
         :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
         """
-        return _Events(self, self._queue, timeout)
+        return self._queue.iterate(super().blocking(timeout))
 
     def columns(self, timeout: float | None = None) -> Iterator[Columns]:
         """Iterate like `blocking`, but over `Columns` of all waiting events, without a Python object for each event.
