@@ -111,7 +111,7 @@ class Discovery:
                 pause_s = SEEK_S / 2
             self._wake.clear()
             waiting, self._waiting = self._waiting, []
-            if self._bridges.outgoing or self._bridges.uses():
+            if self._bridges.outgoing or self._bridges.reads():
                 try:
                     await self._find_contacts()
                 except MeshfoldError:
@@ -122,7 +122,7 @@ class Discovery:
             for one in waiting:
                 if not one.done():
                     one.set_result(None)
-            if self._runtime.quiet and self._bridges.uses():
+            if self._runtime.quiet and self._bridges.reads():
                 pause_s = HEARTBEAT_S
             else:
                 pause_s = min(2 * pause_s, SEEK_S_MAX) if self._misses_owner() else REFRESH_S
