@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Final
 from chaos_mesh import WAIT_S, ChaosMesh, until
 from meshfold.core import Schema, route
 from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.model.registry import Taint
 from meshfold.mesh import Node
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 
@@ -93,12 +94,17 @@ async def produce(node: Node, stop: asyncio.Event) -> None:
 
 async def count_numbers(node: Node, stop: asyncio.Event) -> None:
     """Count what arrives, independently of the mesh's own accounting."""
-    counts = {"received": 0, "out_of_order": 0, "last": 0}
+    counts = {"received": 0, "out_of_order": 0, "last": 0, "incarnations": 0}
+    last: dict[bytes, int] = {}
 
     def note(event: Any) -> None:
-        counts["received"] += 1
-        counts["out_of_order"] += event.value <= counts["last"]
-        counts["last"] = event.value
+        counts["last"] = max(counts["last"], event.value)
+        # After a loss, the newest value is fetched again. Its taint says that it is outside the order.
+        if Taint.ORDER_KEYED not in event.taints:
+            counts["received"] += 1
+            counts["out_of_order"] += event.value <= last.get(event.incarnation, 0)
+            last[event.incarnation] = event.value
+            counts["incarnations"] = len(last)
 
     with node.graph.observe(NUMBERS, note):
         await node.read(NUMBERS).ready(WAIT_S)
@@ -160,12 +166,13 @@ class Events(Workload):
 
 def event_faults(reader: dict[str, Any], producer: dict[str, Any], lossless: bool) -> list[str]:
     """What is wrong with the figures of a reader."""
-    # A reader that restarts first gets the retained value, which is counted as replayed.
-    counted = reader["delivered"] + reader["replayed"]
+    # Each incarnation of the producer may begin with a retained value. `replayed` counts these, but also discarded duplicates.
+    retained = range(min(reader["replayed"], reader["incarnations"]) + 1)
     checks = {
         "events are unexplained": reader["unexplained"],
         "events came twice or out of order": reader["out_of_order"],
-        "the mesh counts other deliveries than the reader": counted != reader["received"],
+        "the mesh counts other deliveries than the reader": reader["received"] - reader["delivered"]
+        not in retained,
         "the last event did not arrive": reader["last"] != producer["last"],
         "events were lost": lossless and reader["received"] != producer["published"],
     }

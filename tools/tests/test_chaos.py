@@ -6,14 +6,20 @@ import pytest
 from chaos_durable import COUNT_SHIFT, tally
 from chaos_workloads import event_faults
 
-READER = {"replayed": 0, "received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
+FIGURES = {"received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
+READER = FIGURES | {"replayed": 0, "incarnations": 1}
 PRODUCER = {"published": 10, "last": 9}
 
 
-@pytest.mark.parametrize("figure", READER)
+@pytest.mark.parametrize("figure", FIGURES)
 def test_a_wrong_figure_of_a_reader_fails_the_run(figure: str) -> None:
     assert not event_faults(READER, PRODUCER, lossless=True)
     assert event_faults(READER | {figure: READER[figure] + 1}, PRODUCER, lossless=False)
+
+
+def test_discarded_duplicates_excuse_only_one_retained_value_of_each_incarnation() -> None:
+    assert not event_faults(READER | {"replayed": 50, "received": 11}, PRODUCER, lossless=False)
+    assert event_faults(READER | {"replayed": 50, "received": 12}, PRODUCER, lossless=False)
 
 
 def test_an_explained_loss_fails_the_run_only_where_nothing_may_be_lost() -> None:
