@@ -32,6 +32,6 @@ with Node.open("kiln-7") as kiln, Node.open("panel") as panel:
     event = kiln.graph.publish(celsius, 871.5)
     print("derived:", next(iter(derived.blocking(20))).value)
 
-while len(spans := spans_of(event.id)) < 4:
+while len(spans := spans_of(event.id)) < 5:
     pass  # Jaeger shows spans a moment after it has received them
 print("\n".join(spans))

@@ -54,7 +54,7 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
         # It ends in an hour, which is within the time in which standing grants are renewed.
         lent = signed(mesh, "hub", SECRET.address)
         await operator.query("grant_issue", node="hub", grant=lent.raw.hex())
-        answer = await hub.session.credentials._ask_keys()
+        answer = await hub.session.credentials._ask_keys(WAIT_S)
         assert {bytes.fromhex(raw) for raw in answer["grants"]} == {one.raw for one in (*held, lent)}
         # And it is revoked alone.
         again = signed(mesh, "hub", SECRET.address)
@@ -72,7 +72,7 @@ async def test_a_voters_own_grant_is_given_again_before_it_ends(
     monkeypatch.setattr("meshfold.mesh.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
     async with mesh.node("hub") as hub:
         (known,) = hub._enrolment.grants
-        answer = await hub.session.credentials._ask_keys()
+        answer = await hub.session.credentials._ask_keys(WAIT_S)
         ends = [Grant.parse(bytes.fromhex(raw)).not_after_ms for raw in answer["grants"]]
         assert max(ends) > known.not_after_ms + 24 * HOUR_MS
 

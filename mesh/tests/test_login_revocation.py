@@ -145,10 +145,10 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
             asked = 0
             ask = guest.session.credentials._ask_keys
 
-            async def asking() -> dict[str, Any]:
+            async def asking(ask_s: float) -> dict[str, Any]:
                 nonlocal asked
                 asked += 1
-                return await ask()
+                return await ask(ask_s)
 
             monkeypatch.setattr(guest.session.credentials, "_ask_keys", asking)
             for grant in await grants_of(operator, "guest"):

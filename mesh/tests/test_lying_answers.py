@@ -23,7 +23,7 @@ FALSE = route("edge", "line", "pressure", schema=Schema.float("evil"))
 OWN = route("outsider", "misc", "x", schema=Schema.int())
 #: Whoever asks these looks at the answer itself, or throws it away.
 CHECKED_BY_THEIR_ASKERS = {"clock", "heartbeat", "retained", "payload", "granted", "shredded"}
-CHECKED_BY_THEIR_ASKERS |= {"voter_appoint", "positions", "frames"}
+CHECKED_BY_THEIR_ASKERS |= {"voter_appoint", "positions", "frames", "relay_keys"}
 
 
 async def narrow(mesh: LocalMesh, node: Node) -> Liar:

@@ -86,7 +86,7 @@ async def test_an_outsider_is_refused_with_the_grant_it_lacks(mesh: LocalMesh) -
                 outsider.session.runtime.subjects.route_any_site("d", TEMPERATURE.addr), lambda message: None
             )
         with pytest.raises(GrantDenied, match="no valid grant"):
-            await outsider.session.credentials._ask_keys()
+            await outsider.session.credentials._ask_keys(WAIT_S)
 
 
 async def test_why_names_the_source_events_on_the_other_node(mesh: LocalMesh) -> None:

@@ -218,7 +218,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
             # Neither the packet nor the answer to asking for it arrives.
             await reader.session.policy_sync.subscriptions[0].close()
 
-            async def silence() -> dict[str, Any]:
+            async def silence(_: float) -> dict[str, Any]:
                 raise TransportTimeout("no voter answered", subject="", timeout_s=0.0)
 
             monkeypatch.setattr(reader.session.credentials, "_ask_keys", silence)

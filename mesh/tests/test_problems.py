@@ -45,7 +45,7 @@ async def test_voters_that_did_not_answer_are_one_problem_and_none_once_they_do(
         credentials, ask = edge.session.credentials, edge.session.credentials._ask_keys
         asked = list[int]()
 
-        async def nobody() -> dict[str, object]:
+        async def nobody(_: float) -> dict[str, object]:
             asked.append(1)
             raise TransportTimeout(f"no answer within 0.99{len(asked)} s")
 

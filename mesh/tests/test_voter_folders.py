@@ -26,7 +26,7 @@ async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -
         await machines.stop("hub")
         for leader in NAMES[1:]:
             await machines.lead(leader)
-            assert (await machines.nodes["guest"].session.credentials._ask_keys())["login"]
+            assert (await machines.nodes["guest"].session.credentials._ask_keys(WAIT_S))["login"]
 
 
 @pytest.mark.slow

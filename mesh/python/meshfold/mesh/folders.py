@@ -166,12 +166,16 @@ class FolderLock:
     def release(self) -> None:
         """Release the lock. Idempotent."""
         if self._file is not None:
+            # Closing is not enough: a child that was just forked may still have the file open.
+            fcntl.flock(self._file, fcntl.LOCK_UN)
             self._file.close()
             self._file = None
 
     def after_fork_in_child(self) -> None:
-        """Release the child's copy, so that the lock is free when the parent ends."""
-        self.release()
+        """Close the child's copy, so that the lock is free when the parent ends."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
 
     def __enter__(self) -> Self:
         return self.acquire()
