@@ -202,6 +202,28 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
         assert hub.name == "hub"
 
 
+async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.runtime.pending_frames.AGE_MS_MAX", 60_000)
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as reader:
+        sender: Any = edge.share(FLOW)
+        bridge: Any = reader.read(FLOW)
+        await bridge.ready(WAIT_S)
+
+        def without_key(*_: object, **__: object) -> None:
+            raise KeyMissing("the key is late", because="epoch")
+
+        with monkeypatch.context() as patched:
+            patched.setattr(reader.session.runtime.opener, "open_events", without_key)
+            edge.graph.publish_many(FLOW, range(207))
+            await until(lambda: sender.next_seq == 208 and bridge.flow("panel")[0]["offered"] == 207)
+            (row,) = bridge.flow("panel")
+            assert (row["dropped"], row["pending"], row["unexplained"]) == ({}, 207, 0)
+        reader.session.policy_sync.pending.release()
+        assert (delivered(reader), lost(reader)) == (207, {})
+
+
 async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

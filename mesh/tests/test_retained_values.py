@@ -10,6 +10,7 @@ import pytest
 from meshfold.core import Action, Event, Route, Schema, Taint, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
+from meshfold.mesh.bridge.catch_up import Producer
 from meshfold.mesh.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability, Caveat, CaveatKind
@@ -172,6 +173,24 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
         silent = False
         await until(lambda: len(seen) == 3)
         assert seen[2].key == "a" and Taint.ORDER_KEYED in seen[2].taints
+
+
+async def test_a_value_that_is_fetched_after_a_loss_does_not_overtake_frames(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
+        await edge.share(STATE).ready(WAIT_S)
+        seen = await reading(panel, STATE)
+        bridge: Any = panel.read(STATE)
+        edge.graph.publish(STATE, 1)
+        await until(lambda: seen)
+        bridge.pause()
+        edge.graph.publish_many(STATE, [2, 3])
+        await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 4)
+        catch_up, producer = bridge._catch_up, Producer(edge.graph.producer, edge.graph.incarnation)
+        catch_up.lost(producer, 0)
+        await until(lambda: catch_up.heartbeat(producer) or catch_up.complete(producer))
+        bridge.unpause()
+        await until(lambda: bridge.counters["delivered"] == 3)
+        assert [event.value for event in seen] == [1, 2, 3]
 
 
 async def test_what_was_lost_on_the_way_comes_back_if_it_is_the_newest_of_its_key(mesh: LocalMesh) -> None:

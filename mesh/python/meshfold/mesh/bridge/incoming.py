@@ -6,6 +6,7 @@ nothing; a gap in the numbers is counted as lost events.
 
 from __future__ import annotations
 
+import asyncio
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -44,6 +45,8 @@ INCARNATIONS_MAX: Final = 64
 REPEATED_MS: Final = 10_000
 #: On a quiet route, only every so many heartbeats look for the first local reader that limits producers. Each frame does, too.
 QUIET_BEATS: Final = 8
+#: Seconds until losses are counted again, while frames wait for their key.
+RECOUNT_S: Final = 1.0
 #: Messages and bytes that are kept during a pause.
 PAUSED_MAX: Final = 16_384
 PAUSED_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -81,6 +84,8 @@ class IncomingBridge(Bridge):
         self._epoch_unknown = 0
         self._unknown_tails: dict[Producer, int] = {}
         self._checkpoints: dict[Producer, Checkpoint] = {}
+        #: producers whose checkpoint covers frames that wait for their key
+        self._recounts: dict[Producer, asyncio.TimerHandle] = {}
         #: the checkpoint that was applied last, while applying it again would change nothing
         self._settled: Checkpoint | None = None
         #: how often it came again
@@ -245,9 +250,14 @@ class IncomingBridge(Bridge):
         self, producer: Producer, found: Retained, next_seq: int, taints: Sequence[Taint]
     ) -> None:
         """Push the retained values of a producer into the graph."""
+        events = found.events
+        if self._catch_up.follows(producer) and self.inlet.attach_seq(*producer):
+            # An answer can overtake frames. Their events are still to come, or will be found missing and fetched then.
+            next_seq = self.inlet.last_seq(*producer) + 1
+            events = [event for event in events if event.seq < next_seq]
         batches = [
             (event.meta, self._upcast(found.schema_id, event.payload) if self.form == "d" else None)
-            for event in found.events
+            for event in events
         ]
         self.inlet.push_retained(
             batches,
@@ -322,14 +332,27 @@ class IncomingBridge(Bridge):
             return
         self._keep(producer, checkpoint)
         self._catch_up.heartbeat(producer)
-        if checkpoint.sent_seq and self._catch_up.follows(producer):
-            lost = self.inlet.expect(*producer, checkpoint.sent_seq)
-            if lost:
-                self._catch_up.lost(producer, checkpoint.sent_seq - lost)
+        self._count_lost(producer)
         self._credit.heartbeat(*producer)
         self._check_ready(producer)
-        settled = self._state == "ready" and self._catch_up.complete(producer) and not self.inlet.held
+        complete = self._catch_up.complete(producer) and producer not in self._recounts
+        settled = self._state == "ready" and complete and not self.inlet.held
         self._settled, self._unchanged = checkpoint if settled else None, 0
+
+    def _count_lost(self, producer: Producer) -> None:
+        """Count the events that a producer has sent, and that are neither here nor wait for their key."""
+        if (timer := self._recounts.pop(producer, None)) is not None:
+            timer.cancel()
+        checkpoint = self._checkpoints.get(producer)
+        if checkpoint is None or not self._catch_up.follows(producer) or self._state == "closed":
+            return
+        last_seq = checkpoint.sent_seq
+        if (waiting := self._policy_sync.pending.first(self.route.address, producer.tag)) is not None:
+            last_seq = min(last_seq, int.from_bytes(waiting.data[32:40]) - 1)
+            # This checkpoint may be the last.
+            self._recounts[producer] = self._loop.call_later(RECOUNT_S, self._count_lost, producer)
+        if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):
+            self._catch_up.lost(producer, last_seq - lost)
 
     def _keep(self, producer: Producer, checkpoint: Checkpoint) -> None:
         """Keep the newest checkpoint of each of the last incarnations of a producer."""
@@ -377,7 +400,8 @@ class IncomingBridge(Bridge):
             # The newer of the two views counts. Events that were pending at the producer may have arrived since. If more than
             # those are missing, the rest is unexplained.
             offered = max(proven, have)
-            pending = min(checkpoint.pending, offered - have)
+            keyless = max(0, checkpoint.sent_seq - last_seq) if producer in self._recounts else 0
+            pending = min(checkpoint.pending + keyless, offered - have)
             lost = _with_reasons(lost, checkpoint.dropped, unseen=offered - have - pending)
         unknown = min(lost.get("link_loss", 0), self._epoch_unknown)
         if unknown:

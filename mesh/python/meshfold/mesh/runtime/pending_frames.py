@@ -48,6 +48,12 @@ class PendingFrames:
         """Whether frames of this sender on this route are pending."""
         return bool(self._frames) and self._count[route, sender] > 0
 
+    def first(self, route: str, sender: bytes) -> Message | None:
+        """The oldest pending frame of this sender on this route."""
+        if not self.holds(route, sender):
+            return None
+        return next(one.message for one in self._frames if (one.route, one.sender) == (route, sender))
+
     def add(
         self,
         route: str,
