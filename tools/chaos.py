@@ -230,14 +230,14 @@ async def chaos(faults: Faults, checks: Checks, seconds: float) -> None:
 
 
 async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds: int) -> None:
-    """Grow to five voters and shrink to a random one of them. During one change in eight, a voter is killed."""
+    """Grow to five voters and shrink to a random one of them. During one change in four, a voter is killed."""
     faults.long_share = 0.0
     names = ["v1", *[await mesh.add_spare() for _ in range(4)]]
     for number in range(1, rounds + 1):
         for name in (*(one for one in names if one not in mesh.voters), *chance.sample(names, 4)):
             async with asyncio.TaskGroup() as group:
                 group.create_task(_toggle(mesh, name))
-                if chance.random() < 0.125:
+                if chance.random() < 0.25:
                     await asyncio.sleep(chance.uniform(0.0, 0.5))
                     await faults.kill(chance.choice((name, mesh.leader(), chance.choice(mesh.voters))))
         _say(f"round {number} ends with {mesh.voters[0]}")

@@ -11,17 +11,20 @@ import json
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
 from chaos_mesh import WAIT_S, ChaosMesh, until
-from meshfold.core import Schema, route
+from meshfold.core import Event, Schema, route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.model.registry import Taint
 from meshfold.mesh import Node
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 
 EVENTS_PER_S: Final = 2000
+#: Events of each kind that a reader describes. Its report has to fit on a full disk.
+EVIDENCE_MAX: Final = 4
 NUMBERS: Final = route("producer", "chaos", "numbers", schema=Schema.int())
 
 
@@ -92,24 +95,62 @@ async def produce(node: Node, stop: asyncio.Event) -> None:
             _write(node.name, {"published": count, "last": first + count - 1})
 
 
+class Tally:
+    """Counts what a reader gets, independently of the mesh's own accounting.
+
+    The route has one key. So within an incarnation every event is newer than the one before, also one that was fetched again.
+    No order is promised between incarnations: a step back to an earlier one is reported, and does not fail the run.
+    """
+
+    def __init__(self) -> None:
+        self._counts = dict.fromkeys(("received", "refetched", "out_of_order", "late_incarnation", "last"), 0)
+        self._previous: Event[int] | None = None
+        self._newest: dict[bytes, Event[int]] = {}
+        self._first_seqs: dict[tuple[bytes, bytes], int] = {}
+        self._evidence: list[str] = []
+
+    def note(self, event: Event[int]) -> None:
+        """Count an event, and check its order."""
+        counts, value, refetched = self._counts, event.value, Taint.ORDER_KEYED in event.taints
+        counts["refetched" if refetched else "received"] += 1
+        newest = self._newest.get(event.incarnation)
+        if newest is None and not refetched:
+            self._first_seqs[event.producer, event.incarnation] = event.seq
+        if value > counts["last"]:
+            counts["last"] = value
+        elif newest is not None and value <= newest.value:
+            self._record("out_of_order", event, newest)
+        elif self._previous is not None and value <= self._previous.value:
+            self._record("late_incarnation", event, self._previous)
+        self._previous = self._newest[event.incarnation] = event
+
+    def _record(self, kind: str, *events: Event[int]) -> None:
+        self._counts[kind] += 1
+        if self._counts[kind] <= EVIDENCE_MAX:
+            texts = (
+                f"number {one.seq} of {one.incarnation.hex()} (value {one.value}, {' '.join(sorted(one.taints))})"
+                for one in events
+            )
+            self._evidence.append(f"{time.strftime('%X')} {kind}: {' after '.join(texts)}")
+
+    def report(self, attach_seq: Callable[[bytes, bytes], int]) -> dict[str, Any]:
+        """The figures. `retained` are the first events of incarnations that were published before the reader attached."""
+        retained = sum(seq < attach_seq(*producer) for producer, seq in self._first_seqs.items())
+        return self._counts | {"retained": retained, "evidence": self._evidence}
+
+
 async def count_numbers(node: Node, stop: asyncio.Event) -> None:
-    """Count what arrives, independently of the mesh's own accounting."""
-    counts = {"received": 0, "out_of_order": 0, "last": 0, "incarnations": 0}
-    last: dict[bytes, int] = {}
-
-    def note(event: Any) -> None:
-        counts["last"] = max(counts["last"], event.value)
-        # After a loss, the newest value is fetched again. Its taint says that it is outside the order.
-        if Taint.ORDER_KEYED not in event.taints:
-            counts["received"] += 1
-            counts["out_of_order"] += event.value <= last.get(event.incarnation, 0)
-            last[event.incarnation] = event.value
-            counts["incarnations"] = len(last)
-
-    with node.graph.observe(NUMBERS, note):
+    """Read the numbers, and write down the figures twice a second."""
+    tally = Tally()
+    with node.graph.observe(NUMBERS, tally.note):
         await node.read(NUMBERS).ready(WAIT_S)
+        inlet = node.session.bridges.incoming[NUMBERS.address].inlet
         while not stop.is_set():
-            _write(node.name, counts)
+            report = tally.report(inlet.attach_seq)
+            _write(node.name, report)
+            if report["out_of_order"]:
+                # This file outlasts a restart of the reader.
+                _write(f"{node.name}.disorder", report["evidence"])
             await asyncio.sleep(0.5)
 
 
@@ -146,7 +187,8 @@ class Events(Workload):
                 for text in event_faults(row, sent, only_voters_failed)
             ]
             if not wrong or time.monotonic() > end:
-                return figures, wrong
+                disorder = self.mesh.folder.glob("*.disorder.json")
+                return figures, wrong + [f"{path.stem}: {path.read_text()}" for path in disorder]
 
     def _report(self, name: str) -> dict[str, Any]:
         return dict(json.loads((self.mesh.folder / f"{name}.json").read_text()))
@@ -155,7 +197,7 @@ class Events(Workload):
         rows = (await self.driver.query("flow", node=name, timeout=WAIT_S))["routes"]
         sums = {
             key: sum(abs(row[key]) for row in rows)
-            for key in ("offered", "delivered", "replayed", "unexplained")
+            for key in ("offered", "delivered", "replayed", "pending", "unexplained")
         }
         return (
             self._report(name)
@@ -166,13 +208,11 @@ class Events(Workload):
 
 def event_faults(reader: dict[str, Any], producer: dict[str, Any], lossless: bool) -> list[str]:
     """What is wrong with the figures of a reader."""
-    # Each incarnation of the producer may begin with a retained value. `replayed` counts these, but also discarded duplicates.
-    retained = range(min(reader["replayed"], reader["incarnations"]) + 1)
     checks = {
         "events are unexplained": reader["unexplained"],
         "events came twice or out of order": reader["out_of_order"],
-        "the mesh counts other deliveries than the reader": reader["received"] - reader["delivered"]
-        not in retained,
+        "the mesh counts other deliveries than the reader": reader["received"]
+        != reader["delivered"] + reader["retained"],
         "the last event did not arrive": reader["last"] != producer["last"],
         "events were lost": lossless and reader["received"] != producer["published"],
     }

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 from chaos_durable import COUNT_SHIFT, tally
-from chaos_workloads import event_faults
+from chaos_workloads import Tally, event_faults
 
-FIGURES = {"received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
-READER = FIGURES | {"replayed": 0, "incarnations": 1}
+READER = {"retained": 0, "received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
 PRODUCER = {"published": 10, "last": 9}
 
 
-@pytest.mark.parametrize("figure", FIGURES)
+@pytest.mark.parametrize("figure", READER)
 def test_a_wrong_figure_of_a_reader_fails_the_run(figure: str) -> None:
     assert not event_faults(READER, PRODUCER, lossless=True)
     assert event_faults(READER | {figure: READER[figure] + 1}, PRODUCER, lossless=False)
 
 
-def test_discarded_duplicates_excuse_only_one_retained_value_of_each_incarnation() -> None:
-    assert not event_faults(READER | {"replayed": 50, "received": 11}, PRODUCER, lossless=False)
-    assert event_faults(READER | {"replayed": 50, "received": 12}, PRODUCER, lossless=False)
+def test_an_event_behind_a_refetched_one_is_out_of_order_and_both_are_described() -> None:
+    counts = Tally()
+    for life, seq, taints in ((1, 1, ()), (1, 3, ("ORDER_KEYED",)), (1, 2, ()), (2, 1, ()), (1, 4, ())):
+        event: Any = SimpleNamespace(
+            producer=b"p", incarnation=bytes([life]), seq=seq, value=10 * life + seq, taints=taints
+        )
+        counts.note(event)
+    report = counts.report(lambda _, life: life[0])
+    assert (report["out_of_order"], report["late_incarnation"], report["retained"]) == (1, 1, 1)
+    assert "after number 3 of 01 (value 13, ORDER_KEYED)" in report["evidence"][0]
 
 
 def test_an_explained_loss_fails_the_run_only_where_nothing_may_be_lost() -> None:
