@@ -29,6 +29,7 @@ from linking import (
 )
 from meshfold.core.ports import Message
 from meshfold.mesh import sites
+from meshfold.mesh.durable.messages import Checked
 from meshfold.mesh.enrolment.link_grants import carries, is_link_grant
 from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
 from meshfold.mesh.local import LocalMesh
@@ -36,6 +37,7 @@ from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.transport import NatsTransport
+from meshfold.mesh.voter.store.ledger import Ledger
 from separate_folders import founded
 from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
 from waiting import WAIT_S
@@ -195,18 +197,32 @@ async def damage(broker: NatsTransport, how: str) -> None:
 async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_intervals(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    generations, check = list[str](), Importer.check
+    """Intervals are counted, not timed. The first one may have begun before the loss."""
+    losses, check = list[int](), Importer.check
 
-    def once_in_each_interval(importer: Importer, generation: str) -> None:
-        generations.append(generation)
-        check(importer, generation)
+    def once_in_each_interval(importer: Importer, asked: list[tuple[int, bytes]], found: Checked) -> None:
+        check(importer, asked, found)
+        losses.append(importer._journal.totals.refills + (importer._lane.place != found.generation.encode()))
+
+    def stored(refills: int) -> bool:
+        with open_journal(folder_of(bergen, oslo).journal) as journal:
+            return journal.totals.refills >= refills and any(lane.done for lane in journal.lanes)
+
+    async def after_two_intervals() -> int:
+        losses.clear()
+        await eventually(lambda: len(losses) >= 2)
+        return losses[1]
 
     async def lose(how: str) -> None:
-        before = generations[-1]
+        before = await after_two_intervals()
+        await eventually(lambda: stored(before))
         await damage(broker, how)
-        generations.clear()
-        await eventually(lambda: len(generations) >= 2)
-        assert generations[1] != before
+        assert await after_two_intervals() > before, how
+        await eventually(lambda: stored(losses[-1]))
+        assert values(await arrivals(bergen, 1)) == [1]
+
+    def count_nothing(*_: object) -> None:
+        pass
 
     monkeypatch.setattr(Importer, "check", once_in_each_interval)
     async with (
@@ -219,10 +235,13 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
         try:
             await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
             await arrivals(bergen, 1)
-            await eventually(lambda: generations)
-            for how in ("rolled back", "deleted", "recreated"):
+            assert await after_two_intervals() == 0
+            for how in ("rolled back", "recreated"):
                 await lose(how)
-                assert values(await arrivals(bergen, 1)) == [1]
+            # The same holds for entries that are lost before the voter has counted them.
+            monkeypatch.setattr(Ledger, "count", count_nothing)
+            for how in ("deleted", "recreated", "rolled back"):
+                await lose(how)
         finally:
             await broker.close()
 

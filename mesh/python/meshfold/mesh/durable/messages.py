@@ -10,10 +10,13 @@ from meshfold.core.errors import FrameRejected
 from meshfold.mesh.payloads.messages import ChunkQuery
 
 __all__ = (
+    "CHECKED_MAX",
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
     "Acknowledge",
     "Anchor",
+    "Check",
+    "Checked",
     "Declare",
     "Declared",
     "FetchChunk",
@@ -37,6 +40,8 @@ SIZE_BYTES: Final = 256 * 1024 * 1024
 SIZE_BYTES_MIN: Final = 1024 * 1024
 #: Routes that one consumer reads.
 FOLLOWED_MAX: Final = 64
+#: Entries that one check of the stream looks for.
+CHECKED_MAX: Final = 1024
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -144,6 +149,23 @@ class Proof(msgspec.Struct, frozen=True):
     writer: Writer | None = None
     checkpoint: bytes = b""
     after: int = 0
+
+
+class Check(msgspec.Struct, frozen=True):
+    """The query `durable_check`, of a link: check the stream now, and look for entries, each given as route, number and digest."""
+
+    entries: Annotated[list[tuple[str, _Number, bytes]], msgspec.Meta(max_length=CHECKED_MAX)]
+
+
+class Checked(msgspec.Struct, frozen=True):
+    """The result of that check."""
+
+    generation: str
+    #: the routes that lack one of the entries
+    lost: list[str]
+    #: this leader notices the loss of an entry up to the first number, and any later leader up to the second
+    counted_seq: int
+    saved_seq: int
 
 
 class Trim(msgspec.Struct, frozen=True):

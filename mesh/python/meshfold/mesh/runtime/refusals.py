@@ -31,6 +31,7 @@ FREQUENT_QUERIES: Final = frozenset(
         "log_watch",
         "durable_prove",
         "durable_generation",
+        "durable_check",
         "durable_acknowledge",
         "durable_position",
         "durable_trim",

@@ -13,16 +13,16 @@ from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.durable import DurableLog, Origin, Retention, Sections
 from meshfold.mesh.durable.entry import Envelope, fill_entries, pack
-from meshfold.mesh.durable.messages import Declared
+from meshfold.mesh.durable.messages import Checked, Declared
 from meshfold.mesh.sites.journal import Journal, Lane
 from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.rules import Rules
-from meshfold.security.stored import StoreCheckpoint
 
 __all__ = ("Importer",)
 
-#: Entries that wait for a checkpoint. Of further ones only the last is checked.
+#: Entries that are tracked until the voters have counted them. Of further ones, only the last of each connection to the broker is:
+#: a broker loses the end of its stream.
 ENTRIES_MAX: Final = 256
 
 
@@ -46,36 +46,35 @@ class Importer:
         #: set it when the lane has new parcels
         self.wake = asyncio.Event()
         self._declared = False
-        self._confirmed: tuple[int, bytes] | None = None
+        #: outages of the connection to the broker before the last entry
+        self._outages = -1
 
-    def check(self, generation: str) -> None:
-        """Store the journal again if the stream has another generation."""
-        if self._lane.place != generation.encode():
-            self._declared = False
-            self.wake.set()
+    @property
+    def unchecked(self) -> list[tuple[int, bytes]]:
+        """Number and digest of the entries whose loss the voters might not notice."""
+        return list(self._lane.entries)
 
-    async def confirm(self, writer: bytes) -> None:
-        """Store the journal again if an entry was lost before the voters had counted it, as in a power failure.
-
-        Raises as `Proofs.search`.
-        """
+    def check(self, asked: list[tuple[int, bytes]], found: Checked) -> None:
+        """Take the voters' answer about `unchecked`. Store the journal again if the broker has lost anything."""
         lane = self._lane
-        while self._declared and lane.entries and (first := lane.entries[0]) != self._confirmed:
-            proof = await self._log.proofs.search(self.mirror.addr, writer, first[0])
-            if proof.result == "pending" or lane.entries[:1] != [first]:
-                return
-            named = (
-                StoreCheckpoint.parse(proof.checkpoint).digests
-                if proof.result == "found"
-                else frozenset[bytes]()
-            )
-            if first[1] not in named and proof.result != "expired":
-                lane.place, self._declared = b"lost", False
-                self.wake.set()
-            elif rest := [one for one in lane.entries[1:] if one[1] not in named]:
-                lane.entries = rest
-            else:
-                lane.entries, self._confirmed = lane.entries[-1:], lane.entries[-1]
+        if lane.place != found.generation.encode():
+            self._declare_again()
+        elif self.mirror.address in found.lost:
+            if lane.entries[:1] == asked[:1]:
+                self._store_again()
+        else:
+            counted = [one for one in asked if one[0] <= found.counted_seq]
+            # Until the count is saved, the last of them stands for all.
+            safe = {one for one in counted if one[0] <= found.saved_seq or one != counted[-1]}
+            lane.entries = [one for one in lane.entries if one not in safe]
+
+    def _declare_again(self) -> None:
+        self._declared = False
+        self.wake.set()
+
+    def _store_again(self) -> None:
+        self._lane.place = b"lost"
+        self._declare_again()
 
     async def run(self, working: Callable[[], None]) -> None:
         """Store until cancelled. Raises as `DurableLog.declare` and `DurableLog.store_patiently`.
@@ -121,11 +120,17 @@ class Importer:
             working()
 
     async def _append(self, batch: Sections, origin: Origin, declared: Declared) -> None:
-        log, lane = self._log, self._lane
+        log = self._log
         stamp = await log.wait_for_stamp(self.mirror)
         for frames in fill_entries(log.seal(self.mirror, batch, stamp, Envelope(0, origin))):
-            entry = (
-                await log.store_patiently(self.mirror, frames, declared),
-                hashlib.sha256(pack(frames)).digest(),
-            )
-            lane.entries = [*(one for one in lane.entries[:ENTRIES_MAX] if one != self._confirmed), entry]
+            seq = await log.store_patiently(self.mirror, frames, declared)
+            self._track(seq, hashlib.sha256(pack(frames)).digest())
+
+    def _track(self, seq: int, digest: bytes) -> None:
+        entries, outages = self._lane.entries, self._log.jetstream.outages
+        if len(entries) > ENTRIES_MAX and outages == self._outages and entries[-1][0] < seq:
+            entries.pop()
+        entries.append((seq, digest))
+        self._outages = outages
+        if len(entries) > 2 * ENTRIES_MAX:
+            self._store_again()

@@ -70,7 +70,7 @@ class Lane(msgspec.Struct):
     done: int = 0
     #: the generation of that store (incoming), or the position in it (outgoing)
     place: bytes = b""
-    #: number and digest of the mirror's entries that no voter's checkpoint has named yet, and of its last one
+    #: number and digest of the mirror's entries whose loss the voters might not notice yet
     entries: list[tuple[int, bytes]] = []
     #: events that the sender's store had lost, or that could not be verified, before they came into the lane
     skipped: int = 0

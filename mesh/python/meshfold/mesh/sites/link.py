@@ -17,7 +17,7 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, TooLarge, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
-from meshfold.mesh.durable.messages import from_document
+from meshfold.mesh.durable.messages import CHECKED_MAX, Check, Checked, from_document, to_document
 from meshfold.mesh.durable.proofs import ASK_S
 from meshfold.mesh.enrolment.link_grants import carried, carries, is_mirror, selects
 from meshfold.mesh.runtime.authorization import administers, require_action
@@ -195,7 +195,9 @@ class _Link:
             self._runtime.problems.report(key, f"{subject}: {problem}")
             _log.warning("link to %s, %s: %s", self._site, subject, problem)
 
-    def _keep(self, subject: str, work: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
+    def _keep(
+        self, subject: str, work: Callable[[Callable[[], None]], Awaitable[None]], pause_s: float = RETRY_S
+    ) -> None:
         """Run work again and again. Its error is a problem until it calls its argument."""
 
         def working() -> None:
@@ -208,7 +210,7 @@ class _Link:
                     await work(working)
                 except MeshfoldError as error:
                     self._note(subject, str(error))
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(pause_s)
 
         self.jobs.append(self._tasks.create_task(repeat()))
 
@@ -218,8 +220,7 @@ class _Link:
                 "server", partial(serve, self._folder.path, listen, f"{self._ours.rpartition('.')[0]}.>")
             )
         self._keep("relay", partial(self._connect, url, login))
-        self._keep("store", self._check_store)
-        self._keep("stored entries", self._confirm)
+        self._keep("store", self._check_store, self._rules.interval_s)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
         while True:
@@ -339,18 +340,19 @@ class _Link:
                 self._keep(f"storing {name.replace(address.text, address.short)}", self._importers[name].run)
 
     async def _check_store(self, working: Callable[[], None]) -> None:
-        """Have the voters check the stream once in each interval, so that a loss is found within two."""
-        while True:
-            await asyncio.sleep(self._rules.interval_s)
-            if name := next((one for one in self._importers if not self._refusal(one)), None):
-                query = {"route": self._importers[name].mirror.address, "check": True}
-                answer = await self._voters.ask("durable_generation", query, ASK_S)
-                for importer in self._importers.values():
-                    importer.check(str(answer["generation"]))
-            working()
-
-    async def _confirm(self, working: Callable[[], None]) -> None:
-        for name, importer in list(self._importers.items()):
-            if not self._refusal(name):
-                await importer.confirm(self._runtime.identity.tag)
+        """Have the voters check the stream. That is done once in each interval, so a loss is found within two."""
+        asked: dict[Importer, list[tuple[int, bytes]]] = {}
+        for importer in [one for name, one in self._importers.items() if not self._refusal(name)]:
+            if sum(map(len, asked.values())) + len(importer.unchecked) > CHECKED_MAX:
+                await self._check(asked)
+                asked = {}
+            asked[importer] = importer.unchecked
+        if asked or self._exported:
+            await self._check(asked)
         working()
+
+    async def _check(self, asked: dict[Importer, list[tuple[int, bytes]]]) -> None:
+        query = Check([(one.mirror.address, *entry) for one, entries in asked.items() for entry in entries])
+        found = from_document(await self._voters.ask("durable_check", to_document(query), ASK_S), Checked)
+        for importer, entries in asked.items():
+            importer.check(entries, found)

@@ -16,6 +16,8 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX
 from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.durable.messages import (
+    Check,
+    Checked,
     Declare,
     FetchChunk,
     Follow,
@@ -82,6 +84,7 @@ class StoreHandlers:
         handlers.answers("durable_state", self.state)
         handlers.answers("durable_routes", self.routes)
         handlers.answers("durable_generation", self.generation)
+        handlers.answers("durable_check", self.check)
         handlers.answers("durable_trim", self.trim)
         handlers.answers("durable_purge", self.purge)
         handlers.answers("durable_store", self.store)
@@ -263,11 +266,24 @@ class StoreHandlers:
         }
 
     async def generation(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `durable_generation`. A link can have the stream checked first."""
+        """Answer `durable_generation`."""
         self._require(sender, Action.META_READ, args.get("route"))
-        if args.get("check") and sender.name.startswith(LINK_PREFIX):
-            await self._keeper.check()
         return {"generation": (await self._keeper.ledger()).head.generation}
+
+    async def check(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
+        entries, lost = from_document(args, Check).entries, list[str]()
+        if not sender.name.startswith(LINK_PREFIX):
+            require_admin(self._runtime.book, sender, "check the store")
+        for route in {one[0] for one in entries}:
+            self._require(sender, Action.OWN, route)
+        await self._keeper.check()
+        ledger = await self._keeper.ledger()
+        head, counted = ledger.head, ledger.counted
+        for route, seq, digest in entries:
+            if route not in lost and await ledger.lacks(route, seq, digest):
+                lost.append(route)
+        return to_document(Checked(head.generation, lost, counted.seq, head.counted.seq))
 
     async def prove(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_prove`: the writer of an entry, and the checkpoint that should name it."""

@@ -7,6 +7,8 @@ that has less has lost data.
 from __future__ import annotations
 
 import asyncio
+import hashlib
+from collections import OrderedDict
 from typing import Final
 
 from meshfold.core import Address
@@ -15,6 +17,7 @@ from meshfold.mesh.durable.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.durable.entry_reader import Delivery
 from meshfold.mesh.durable.messages import Declared
 from meshfold.mesh.durable.proofs import learn_writer
+from meshfold.mesh.enrolment.link_grants import is_mirror
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.stream import CALL_S, Stream
@@ -33,6 +36,8 @@ HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
 #: Foreign messages that are collected before they are removed, and usages that are saved at once.
 AT_ONCE: Final = 64
+#: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
+MIRRORED_MAX: Final = 4096
 
 
 class Ledger:
@@ -50,6 +55,7 @@ class Ledger:
         self.counted = self.signed = head.counted
         self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
         self._unsigned_count = 0
+        self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
         self._foreign: list[int] = []
         self._unsaved: set[str] = set()
@@ -115,6 +121,10 @@ class Ledger:
         if self._unsigned_count < UNSIGNED_MAX and self._owns(address, label.writer):
             self._unsigned.setdefault((address, label.writer), []).append((seq, label.digest))
             self._unsigned_count += 1
+        if is_mirror(text):
+            self._mirrored[seq] = label.digest
+            if len(self._mirrored) > MIRRORED_MAX:
+                self._mirrored.popitem(last=False)
 
     def _owns(self, address: Address, tag: bytes) -> bool:
         book = self._runtime.book
@@ -185,6 +195,15 @@ class Ledger:
             self._unsaved.difference_update(some)
         self.head = structs.replace(self.head, counted=self.signed)
         await self._catalog.put_head(self.head)
+
+    async def lacks(self, address: str, seq: int, digest: bytes) -> bool:
+        """Whether an entry that the broker acknowledged was lost before it was counted. `is_intact` finds later losses."""
+        if self._mirrored.get(seq) == digest:
+            return False
+        message = await self._stream.message(self.head.stream, seq=seq)
+        if message is not None:
+            return hashlib.sha256(message.data).digest() != digest
+        return address not in self.routes or seq >= self.usage(address).floor_seq
 
     async def is_intact(self, address: str | None) -> bool:
         """Whether the stream has the last message that was counted, and the entries of a route; None for all routes."""
