@@ -1,25 +1,45 @@
-"""The state of each consensus group, from the `status` answers of its voters. Answers of other nodes are ignored."""
+"""The state of each consensus group, from the `status` answers of its voters. Other nodes only say where they are candidates."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Final
 
 from meshfold.mesh.subjects import GROUP
 
 __all__ = ("groups_of", "problems_of")
 
+#: Seconds after which an election with candidates and no leader is a problem.
+LEADERLESS_S: Final = 5.0
+_NO_LEADER: Final = {"leader": None, "term": 0, "commit": 0, "token": None}
+
 
 def groups_of(
     answers: Mapping[str, Mapping[str, Any]], voters: Collection[str]
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return the state of each group, and the problems of the voters.
-
-    The leader of the newest term counts, and only if it answers itself: others may name one that has stopped.
+    """Return the state of each group, and the problems of voters and elections.
 
     :param answers: `status` answers by node
     :param voters: names of the voters, from their signed identities
     """
+    groups, wrong = _known_to_voters(answers, voters)
+    campaigns = {name: document.get("campaigns", {}) for name, document in sorted(answers.items())}
+    elections = {election for own in campaigns.values() for election in own}
+    for election in sorted(elections - {group["group"] for group in groups}):
+        waits_s = {name: own[election] for name, own in campaigns.items() if election in own}
+        groups.append({"group": election, "kind": "election", "candidates": list(waits_s), **_NO_LEADER})
+        wrong += [
+            f"{name}: has waited {wait_s:.0f} s for a leader of {election}; check that the voters run and are not overloaded"
+            for name, wait_s in waits_s.items()
+            if wait_s >= LEADERLESS_S
+        ]
+    return groups, wrong
+
+
+def _known_to_voters(
+    answers: Mapping[str, Mapping[str, Any]], voters: Collection[str]
+) -> tuple[list[dict[str, Any]], list[str]]:
+    """The leader of the newest term counts, and only if it answers itself: others may name one that has stopped."""
     lines: dict[str, list[dict[str, Any]]] = {}
     voting: list[str] = []
     for name in sorted(set(voters) & set(answers)):
@@ -30,7 +50,7 @@ def groups_of(
                 voting.append(name)
     if GROUP not in lines:
         # Without a voter there is no leader.
-        nobody = {"group": GROUP, "leader": None, "term": 0, "commit": 0, "token": None}
+        nobody = {"group": GROUP, **_NO_LEADER}
         return [*(newest(line) for line in lines.values()), nobody], ["no voter of the control log answers"]
     found = {group: newest(of_group) for group, of_group in lines.items()}
     control = found[GROUP]

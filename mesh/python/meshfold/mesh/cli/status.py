@@ -79,6 +79,8 @@ def _lines(document: dict[str, Any]) -> list[str]:
 
 
 def _group(group: dict[str, Any]) -> str:
+    if "candidates" in group:
+        return f"{group['group']}: no leader known, candidates {', '.join(group['candidates'])}"
     leader = f"leader {group['leader']}" if group["leader"] is not None else "leader unknown"
     voters = group.get("voters", ())
     return f"{group['group']}: {leader}, term {group['term']}" + (

@@ -26,6 +26,7 @@ from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.producers import Producers
 from meshfold.mesh.node.short_values import short_event
 from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.runtime.authorization import administers, require_admin
@@ -52,6 +53,7 @@ class NodeHandlers:
         voter: VoterServices,
         metrics: MetricsSnapshot,
         failover: Failover,
+        electorate: MeshElectorate,
     ) -> None:
         self._runtime = runtime
         self.producers = Producers(runtime, requester, discovery)
@@ -61,6 +63,7 @@ class NodeHandlers:
         self._voter = voter
         self._metrics = metrics
         self._failover = failover
+        self._electorate = electorate
         self._host = socket.gethostname()
         for command, handler in {
             "status": self.status,
@@ -133,6 +136,7 @@ class NodeHandlers:
             "delay_ms": max(runtime.problems.delays_ms),
             "members": members,
             "groups": await control.groups() if control is not None else [],
+            "campaigns": self._electorate.campaigns(),
             "problems": self._problems(),
             "work": [row for row in self._failover.figures() if self._may_read(sender)(row["route"])],
             "rejected": dict(runtime.refusals.rejected),

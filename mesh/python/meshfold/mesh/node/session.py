@@ -127,6 +127,7 @@ class Session:
             voter,
             self.metrics,
             self.failover,
+            self.electorate,
         )
         answer_graph_queries(runtime, responder, self.failover.graph)
         PayloadServer(runtime, responder, policy_sync, bridges.shared, self.bridge_factory.in_grace)

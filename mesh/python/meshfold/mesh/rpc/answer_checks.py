@@ -50,6 +50,7 @@ class _Machine(TypedDict, total=False):
     delay_ms: int
     server: str
     work: list[_Task]
+    campaigns: dict[str, float]
 
 
 class _Status(_Machine):

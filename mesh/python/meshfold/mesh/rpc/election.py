@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from meshfold.consensus import (
@@ -31,6 +34,15 @@ __all__ = ("Election", "MeshElectorate")
 ASK_S: Final = 1.0
 #: Seconds between two queries of an observer.
 OBSERVE_S: Final = 0.25
+#: A node counts as a candidate for this time after its next query was due.
+CANDIDATE_S: Final = 3.0
+
+
+@dataclass(slots=True)
+class _Campaign:
+    #: until when the election had a leader, or when the campaign began
+    led_s: float
+    ends_s: float = math.inf
 
 
 class MeshElectorate:
@@ -39,9 +51,26 @@ class MeshElectorate:
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
         self._campaign_s = ASK_S
+        self._campaigns: dict[str, _Campaign] = {}
+
+    def campaigns(self) -> dict[str, float]:
+        """The elections in which this node is a candidate, with the seconds since it last knew of a leader."""
+        now_s = time.monotonic()
+        self._campaigns = {name: one for name, one in self._campaigns.items() if one.ends_s > now_s}
+        return {name: max(0.0, now_s - one.led_s) for name, one in self._campaigns.items()}
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
         """Ask for the lease once."""
+        own = self._campaigns[name] = _Campaign(time.monotonic() - self.campaigns().get(name, 0.0))
+        try:
+            found = await self._ask_for_lease(name, claim, lease_s)
+            if isinstance(found, Busy):
+                own.led_s = time.monotonic() + found.retry_ms / 1000
+            return found
+        finally:
+            own.ends_s = max(own.led_s, time.monotonic()) + CANDIDATE_S
+
+    async def _ask_for_lease(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
         asked = {"name": name, "claim": claim, "lease_s": lease_s}
         try:
             answer = await self._voters.ask_once("election_campaign", asked, self._campaign_s)
@@ -60,9 +89,11 @@ class MeshElectorate:
         """Renew the lease once."""
         args = {"name": token.election, "token": token.number, "signer": token.proof[:8].hex()}
         await self._voters.ask_once("election_keep", args, timeout_s)
+        self._campaigns.pop(token.election, None)
 
     async def resign(self, token: Token) -> bool:
         """Give the lease back. Return whether it was still held."""
+        self._campaigns.pop(token.election, None)
         args = {"name": token.election, "token": token.number}
         return bool((await self._voters.ask_once("election_resign", args, ASK_S))["held"])
 

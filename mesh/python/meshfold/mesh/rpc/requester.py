@@ -86,14 +86,17 @@ class Requester:
         runtime, answer = self._runtime, None
         now_ms = runtime.clock.mono_ms()
         channel = runtime.channels.to(recipient.tag, now_ms)
-        if channel is not None and runtime.directory.incarnation(recipient.tag) in (
-            channel.incarnation,
-            None,
-        ):
-            answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
-        if answer is None:
-            end = runtime.loop.time() + timeout_s - (runtime.clock.mono_ms() - now_ms) / 1000
-            answer = await self._offering(recipient, record, subject, end)
+        incarnation = runtime.directory.incarnation(recipient.tag)
+        try:
+            if channel is not None and incarnation in (channel.incarnation, None):
+                answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
+            if answer is None:
+                end = runtime.loop.time() + timeout_s - (runtime.clock.mono_ms() - now_ms) / 1000
+                answer = await self._offering(recipient, record, subject, end)
+        except TransportTimeout as error:
+            if "timeout_s" not in error.fields:
+                raise
+            raise _unanswered(recipient, record, timeout_s, error.fields) from None
         if answer.error:
             raise _remote_error(answer)
         if answer.grants:
@@ -198,6 +201,18 @@ class Requester:
 def answer_subject(request: Header) -> str:
     """The name that the answer to a request is bound to. No other request of any node has it."""
     return f"answer.{request.sender_tag.hex()}.{request.incarnation.hex()}.{request.frame_ctr}"
+
+
+def _unanswered(
+    recipient: Identity, record: Query | Write, timeout_s: float, fields: dict[str, Any]
+) -> TransportTimeout:
+    """A timeout that names the node and the request, which the transport does not know."""
+    request = f"`{record.command}`" if isinstance(record, Query) else "a write request"
+    if fields.get("no_responders"):
+        return TransportTimeout(f"{recipient.name} is not connected, or not ready for {request}", **fields)
+    return TransportTimeout(
+        f"{recipient.name} did not answer {request} within {round(timeout_s, 2):g} s", **fields
+    )
 
 
 def _remote_error(answer: Answer) -> MeshfoldError:

@@ -267,7 +267,7 @@ class Connection:
             raise TransportClosed(f"request on {subject}: the connection is closed", because="closed")
         if answer is None or (not answer.data and answer.headers.get("Status") == NO_RESPONDERS):
             raise TransportTimeout(
-                f"no answer on {subject} within {timeout_s:g} s",
+                f"no answer on {subject} within {round(timeout_s, 2):g} s",
                 subject=subject,
                 timeout_s=timeout_s,
                 no_responders=answer is not None,

@@ -65,7 +65,7 @@ class Roster:
         except TransportTimeout:
             waited_s, self._ask_s = self._ask_s, min(2 * self._ask_s, ASK_S_MAX)
             raise TransportTimeout(
-                f"no voter answered within {waited_s:g} s",
+                f"no voter answered within {round(waited_s, 1):g} s",
                 fix="check that the voters run, and that neither they nor this node are overloaded",
                 timeout_s=waited_s,
             ) from None

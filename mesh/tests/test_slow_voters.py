@@ -1,0 +1,32 @@
+"""What people are told while the voters answer too late."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import TransportTimeout
+from meshfold.mesh.cli.status import _status, screen_of
+from meshfold.mesh.local import LocalMesh
+from waiting import until
+
+
+async def test_status_names_the_candidates_and_a_timeout_names_the_node(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def never(*_: object) -> Any:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("meshfold.mesh.cli.groups.LEADERLESS_S", 0.0)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        hub.session.responder.answers("election_campaign", never)
+        with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):
+            await edge.query("election_campaign", node="hub", timeout=0.0999649)
+        campaign = asyncio.ensure_future(edge.election("line").campaign())
+        await until(edge.session.electorate.campaigns)
+        screen = "\n".join(screen_of(await _status(operator), 200, 50))
+        await end_jobs((campaign,))
+        assert "line: no leader known, candidates edge" in screen
+        assert "problem: edge: has waited" in screen
