@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
+import shutil
+from pathlib import Path
 
 import pytest
 from meshfold.core import Graph
-from meshfold.core.errors import FrameRejected
+from meshfold.core.errors import FrameRejected, StoreUnavailable
 from meshfold.mesh.cli.store_check import judge_store
 from meshfold.mesh.durable import Position, Retention, StoredBatch
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable.local_store import LocalStore, Totals
 from meshfold.mesh.durable.messages import Anchor
+from meshfold.mesh.durable.row_log import BLOCK_BYTES, Row
 from meshfold.mesh.durable.values import Values
 from meshfold.mesh.voter.store.usage import SPANS_MAX, Usage
 from meshfold.security import NodeKeys
@@ -43,6 +49,64 @@ def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) ->
         assert sum(size for size, _ in stored.values()) == usage.size_bytes <= retention.size_bytes
         assert usage.events <= (retention.events or 0) * 1.1 and len(stored) <= (retention.age_s or 0) * 1.1
         assert len(stored) >= min(seq, 25) and len(usage.spans) <= SPANS_MAX
+
+
+async def after_a_crash(folder: Path) -> list[Row]:
+    """Return the rows in a copy of the files of an open store."""
+    copy = shutil.copytree(folder, folder.with_name("copy"))
+    store = LocalStore(copy / "db")
+    rows = await store.rows("r", 0, 1 << 30)
+    await store.close()
+    shutil.rmtree(copy)
+    return rows
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.durable.row_log.FILE_BYTES", 5 * BLOCK_BYTES)
+    (folder := tmp_path / "node").mkdir()
+    chance, store, model = random.Random(seed), LocalStore(folder / "db"), list[Row]()
+    for number in range(1, 41):
+        model.append(row := Row("r", number, 0, 1, chance.randbytes(chance.choice([9] * 7 + [5000, 20_000]))))
+        await store.write([row, row._replace(route="other")], {"note": b""} if chance.random() < 0.1 else {})
+        if chance.random() < 0.15:
+            last = number - chance.randrange(3)
+            gone = await store.evict("r", Totals(last), 1)
+            assert gone.events == sum(one.number <= last for one in model)
+            del model[: gone.events]
+        assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == model
+        assert (await store.totals("r"))[1:] == (len(model), sum(len(one.frames) for one in model))
+    await store.close()
+    (folder / "db-rows").unlink()
+    assert await after_a_crash(folder) == model
+
+
+@pytest.mark.parametrize("written", [20, BLOCK_BYTES])
+async def test_a_write_that_fails_damages_no_earlier_row_and_can_be_repeated(
+    written: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(file: int, data: bytes, offset: int) -> int:
+        pwrite(file, data[:written], offset)
+        raise OSError(errno.ENOSPC, "no space")
+
+    (folder := tmp_path / "node").mkdir()
+    store, rows, pwrite = (
+        LocalStore(folder / "db"),
+        [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)],
+        os.pwrite,
+    )
+    for row in rows[:2]:
+        await store.write([row], {})
+    monkeypatch.setattr(os, "pwrite", fail)
+    with pytest.raises(StoreUnavailable) as caught:
+        await store.write(rows[2:], {})
+    assert caught.value.fields["because"] == "full"
+    assert await after_a_crash(folder) == (rows if written == BLOCK_BYTES else rows[:2])
+    await store.write(rows[2:], {})
+    assert await after_a_crash(folder) == rows
+    await store.close()
 
 
 def table(batches: list[StoredBatch]) -> Values:

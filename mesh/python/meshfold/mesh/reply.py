@@ -14,19 +14,28 @@ __all__ = ("Reply",)
 T = TypeVar("T")
 
 
+def _is_inside(loop: asyncio.AbstractEventLoop) -> bool:
+    try:
+        return asyncio.get_running_loop() is loop
+    except RuntimeError:
+        return False
+
+
 class Reply(Generic[T]):
     """The result of a call that is already running: `await reply`, or `reply.result(timeout)` outside the node's event loop."""
 
-    def __init__(self, work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, work: Coroutine[Any, Any, T] | asyncio.Future[T], loop: asyncio.AbstractEventLoop
+    ) -> None:
         self._loop = loop
-        try:
-            inside = asyncio.get_running_loop() is loop
-        except RuntimeError:
-            inside = False
-        self._task: asyncio.Task[T] | None = loop.create_task(work) if inside else None
-        self._future: concurrent.futures.Future[T] | None = (
-            None if inside else asyncio.run_coroutine_threadsafe(work, loop)
-        )
+        self._task: asyncio.Future[T] | None = None
+        self._future: concurrent.futures.Future[T] | None = None
+        if isinstance(work, asyncio.Future):
+            self._task = work
+        elif _is_inside(loop):
+            self._task = loop.create_task(work)
+        else:
+            self._future = asyncio.run_coroutine_threadsafe(work, loop)
 
     def __await__(self) -> Generator[Any, None, T]:
         if self._task is not None:

@@ -18,6 +18,7 @@ __all__ = ("Bridge", "Level")
 
 T = TypeVar("T")
 Level = Literal["queued", "durable", "stored", "replicated"]
+LEVELS = get_args(Level)
 State = Literal["starting", "ready", "failed", "closed"]
 
 
@@ -72,13 +73,12 @@ class Bridge(ABC):
         :raises ConfigError: if the server has no JetStream
         :raises WiringError: if the level is unknown, or this is not the open bridge of a route that is shared durably
         """
-        if level not in get_args(Level):
-            raise WiringError(
-                f"{level!r} is not a level", fix=f"use {', '.join(get_args(Level))}", item="level"
-            )
-        return self._reply(self._reached(level, timeout))
+        if level not in LEVELS:
+            raise WiringError(f"{level!r} is not a level", fix=f"use {', '.join(LEVELS)}", item="level")
+        check_process(self._pid)
+        return self._reached(level, timeout)
 
-    def _reached(self, level: Level, timeout_s: float | None) -> Coroutine[Any, Any, None]:
+    def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
         raise WiringError(
             f"this bridge does not store {self.route.text}",
             fix='share it with contract="at_least_once"',

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.durable.local_store import LocalStore, Row
+from meshfold.mesh.durable.local_store import LocalStore
 from meshfold.mesh.durable.operator_states import OperatorStates
 from meshfold.mesh.durable.outbox import Outbox
+from meshfold.mesh.durable.row_log import Row
 from meshfold.mesh.runtime.runtime import Runtime
 
 if TYPE_CHECKING:

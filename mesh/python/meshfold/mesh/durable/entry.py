@@ -12,6 +12,7 @@ import hmac
 import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
 from meshfold.core.errors import FrameRejected
@@ -42,6 +43,7 @@ LABEL_HEADER: Final = "Mf-Label"
 #: The schema id of frames that hold a snapshot instead of events.
 SNAPSHOT_SCHEMA: Final = b"snapshot"
 MAC_BYTES: Final = 16
+TICKETS_CACHED: Final = 256
 _LABEL: Final = struct.Struct(">8sQQI32s")
 _ENVELOPE: Final = struct.Struct(">QB")
 
@@ -161,6 +163,13 @@ def events_in(frames: Iterable[bytes]) -> int:
     )
 
 
+@lru_cache(TICKETS_CACHED)
+def _keyed(ticket: bytes) -> hmac.HMAC:
+    """`hmac.digest` would release the interpreter lock, and an entry would wait for the thread of the disk."""
+    return hmac.new(ticket, digestmod="sha256")
+
+
+@lru_cache(TICKETS_CACHED)
 def ticket_for(secret: bytes, writer: bytes) -> bytes:
     """Derive the ticket of a writer from the secret of a route."""
     return hmac.digest(secret, b"MF1 ticket" + writer, "sha256")
@@ -179,8 +188,9 @@ class Label(NamedTuple):
     def encode(self, ticket: bytes, subject: str, size_bytes: int) -> str:
         """Return the value of the header, for a message with this subject and size."""
         fields = _LABEL.pack(*self)
-        mac = hmac.digest(ticket, fields + size_bytes.to_bytes(8) + subject.encode(), "sha256")
-        return base64.b64encode(fields + mac[:MAC_BYTES]).decode()
+        mac = _keyed(ticket).copy()
+        mac.update(fields + size_bytes.to_bytes(8) + subject.encode())
+        return base64.b64encode(fields + mac.digest()[:MAC_BYTES]).decode()
 
     @classmethod
     def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> Label | None:

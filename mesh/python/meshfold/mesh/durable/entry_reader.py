@@ -120,6 +120,11 @@ class EntryReader:
         #: the answer that created the present consumer
         self.following = Following(0)
 
+    @property
+    def has_more(self) -> bool:
+        """Whether something has arrived that `poll` has not taken."""
+        return self._consumer is not None and bool(self._consumer.queue)
+
     async def open(self) -> None:
         """Get a consumer if there is none. It tries until the broker and a voter answer.
 

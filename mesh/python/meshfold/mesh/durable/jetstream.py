@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import itertools
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -28,6 +28,7 @@ NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
 NO_MESSAGE: Final = (10037, 10043, 10057)
 OTHER_STREAM: Final = 10060
 FULL: Final = "the broker's store is full"
+_ANSWER: Final = msgspec.json.Decoder(dict[str, Any])
 
 
 def not_enabled() -> ConfigError:
@@ -56,6 +57,12 @@ def _error(code: object, description: str) -> MeshfoldError:
     )
 
 
+def _random_tokens() -> Iterator[str]:
+    """Draw many at once, because `os.urandom` releases the interpreter lock."""
+    while True:
+        yield from os.urandom(8 * 64).hex(" ", 8).split()
+
+
 class JetStream:
     """The requests of one node. Each has a random reply subject, so that no other member can answer in the broker's place."""
 
@@ -65,6 +72,7 @@ class JetStream:
         self._waiting: dict[str, asyncio.Future[Message | None]] = {}
         self._subscribing = asyncio.Lock()
         self._subscribed = False
+        self._tokens = _random_tokens()
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
         self.outages = 0
@@ -113,20 +121,23 @@ class JetStream:
         if transport.connected:
             if not self._subscribed:
                 await self._subscribe()
-            reply = f"{self._inbox}.{os.urandom(8).hex()}"
+            reply = f"{self._inbox}.{next(self._tokens)}"
             answer = self._waiting[reply] = loop.create_future()
-            timer = loop.call_later(timeout_s, self._answer, reply, None)
+            end = loop.time() + timeout_s
             try:
                 await send(reply)
-                message = await answer
+                timer = loop.call_at(end, self._answer, reply, None)
+                try:
+                    message = await answer
+                finally:
+                    timer.cancel()
             finally:
-                timer.cancel()
                 del self._waiting[reply]
         if message is None or not message.data:
             raise TransportTimeout("JetStream does not answer", subject=subject, timeout_s=timeout_s)
         try:
-            document = msgspec.json.decode(message.data, type=dict[str, Any])
-            refusal = msgspec.convert(document.get("error", {}), dict[str, Any])
+            document = _ANSWER.decode(message.data)
+            refusal = msgspec.convert(document["error"], dict[str, Any]) if "error" in document else None
         except msgspec.MsgspecError as error:
             raise _error(0, f"an answer that is none ({error})") from None
         if refusal:

@@ -1,22 +1,26 @@
 """`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its readers, and operator state.
 
-They share one file, so that one transaction can change them all.
+They share one file, so that one transaction can change them all. Small rows go to a `RowLog` first, and the next transaction takes them along.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import os
 import sqlite3
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.mesh.durable.row_log import SALT_BYTES, Row, RowLog
 
-__all__ = ("LocalStore", "Row", "Totals")
+__all__ = ("LocalStore", "Totals")
 
 T = TypeVar("T")
 _Work = Callable[[sqlite3.Connection], object]
@@ -33,17 +37,8 @@ CREATE TABLE IF NOT EXISTS outbox (route TEXT, number INT, at_ms INT, events INT
 CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
 """
 _INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
-
-
-class Row(NamedTuple):
-    """A sealed batch in the outbox of a route."""
-
-    route: str
-    number: int
-    at_ms: int
-    events: int
-    #: as `entry.pack` joins them
-    frames: bytes
+_NOTE: Final = "INSERT OR REPLACE INTO notes VALUES (?, ?)"
+_SALT: Final = "salt of the row log"
 
 
 class Totals(NamedTuple):
@@ -67,6 +62,7 @@ class LocalStore:
         self._thread: threading.Thread | None = None
         self._closed = False
         self._db: sqlite3.Connection | None = None
+        self._log = RowLog(path.with_name(f"{path.name}-rows"))
 
     def _call(self, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
         if self._closed:
@@ -85,7 +81,7 @@ class LocalStore:
             result, failure = None, None
             try:
                 if work is None:
-                    self._disconnect()
+                    self._finish()
                 else:
                     result = self._run(work)
             except Exception as error:  # noqa: BLE001 - the caller raises it
@@ -101,6 +97,7 @@ class LocalStore:
                 self._path.touch(mode=0o600)
                 self._db = sqlite3.connect(self._path, isolation_level=None)
                 self._db.executescript(_SETUP)
+                self._log.recover(_note(self._db, _SALT))
             return work(self._db)
         except (sqlite3.Error, OSError) as error:
             # Opening it again reads what is really on the disk.
@@ -109,47 +106,74 @@ class LocalStore:
             if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                 fix = "restore it, or remove it and lose the events and positions in it"
                 raise StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=path, offset=0) from None
-            because = "full" if code == sqlite3.SQLITE_FULL else "unsure"
+            full = code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
             raise StoreUnavailable(
                 f"{path} cannot be used: {error}",
                 fix="make room, or check the disk",
                 path=path,
-                because=because,
+                because="full" if full else "unsure",
             ) from None
 
     def _disconnect(self) -> None:
         db, self._db = self._db, None
         if db is not None:
             db.close()
+        self._log.close()
+
+    def _finish(self) -> None:
+        """Leave all rows in the database, if the disk allows it."""
+        if self._db is not None and self._log.rows:
+            with contextlib.suppress(sqlite3.Error), self._transaction(self._db):
+                pass
+        self._disconnect()
+
+    @contextlib.contextmanager
+    def _transaction(self, db: sqlite3.Connection) -> Generator[None]:
+        """Begin with the rows of the log, and commit. After an error, `_disconnect` rolls back."""
+        salt = None if self._log.is_fresh else os.urandom(SALT_BYTES)
+        db.execute("BEGIN")
+        if salt is not None:
+            # A version without the log may have used their numbers meanwhile.
+            db.executemany(_INSERT.replace("REPLACE", "IGNORE"), self._log.rows)
+            db.execute(_NOTE, (_SALT, salt))
+        yield
+        db.execute("COMMIT")
+        if salt is not None:
+            self._log.restart(salt)
+
+    def _logged(self, route: str, after: int) -> list[Row]:
+        """Reading does not move rows to the database, so that it works on a full disk."""
+        return [row for row in self._log.rows if row.route == route and row.number > after]
 
     async def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> None:
         """Write all or nothing. It is on the disk on return. A failed call may be repeated."""
 
         def work(db: sqlite3.Connection) -> None:
-            if len(rows) == 1 and not notes:
-                db.execute(_INSERT, rows[0])
-                return
-            db.execute("BEGIN")
-            db.executemany(_INSERT, rows)
-            db.executemany("INSERT OR REPLACE INTO notes VALUES (?, ?)", notes.items())
-            db.execute("COMMIT")
+            if notes or not self._log.append(rows):
+                with self._transaction(db):
+                    db.executemany(_INSERT, rows)
+                    db.executemany(_NOTE, notes.items())
 
         await self._call(work)
 
     async def note(self, key: str) -> bytes | None:
         """Return a note, or None."""
-        found = await self._call(
-            lambda db: db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
-        )
-        return bytes(found[0][0]) if found else None
+        return await self._call(lambda db: _note(db, key))
 
     async def totals(self, route: str, after: int = 0) -> Totals:
         """Sum up the rows of a route after a number."""
         query = (
             "SELECT max(number), sum(events), sum(length(frames)) FROM outbox WHERE route = ? AND number > ?"
         )
-        (found,) = await self._call(lambda db: db.execute(query, (route, after)).fetchall())
-        return Totals(*(value or 0 for value in found))
+
+        def work(db: sqlite3.Connection) -> Totals:
+            (found,) = db.execute(query, (route, after)).fetchall()
+            last, events, size = (value or 0 for value in found)
+            for row in self._logged(route, max(after, last)):
+                last, events, size = row.number, events + row.events, size + len(row.frames)
+            return Totals(last, events, size)
+
+        return await self._call(work)
 
     async def rows(self, route: str, after: int, size_bytes: int) -> list[Row]:
         """Return the rows after a number, in order, until they have this size."""
@@ -159,9 +183,10 @@ class LocalStore:
             cursor = db.execute(
                 "SELECT * FROM outbox WHERE route = ? AND number > ? ORDER BY number", (route, after)
             )
-            while left > 0 and (found := cursor.fetchone()):
+            for found in chain(cursor, self._logged(route, after)):
                 rows.append(Row(*found))
-                left -= len(rows[-1].frames)
+                if (left := left - len(rows[-1].frames)) <= 0:
+                    break
             cursor.close()
             return rows
 
@@ -176,8 +201,9 @@ class LocalStore:
                 "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ? ORDER BY number",
                 (route, excess.last),
             )
-            for number, at_ms, events, size in cursor:
-                if (
+            logged = [(row.number, row.at_ms, row.events, len(row.frames)) for row in self._logged(route, 0)]
+            for number, at_ms, events, size in chain(cursor, logged):
+                if number > excess.last or (
                     at_ms >= before_ms
                     and gone.events + events > excess.events
                     and gone.size_bytes >= excess.size_bytes
@@ -186,7 +212,8 @@ class LocalStore:
                 gone = Totals(number, gone.events + events, gone.size_bytes + size)
             cursor.close()
             if gone.last:
-                db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
+                with self._transaction(db):
+                    db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
             return gone
 
         return await self._call(work)
@@ -199,6 +226,11 @@ class LocalStore:
             self._calls.put((done, None))
             await done
             self._thread.join()
+
+
+def _note(db: sqlite3.Connection, key: str) -> bytes | None:
+    found = db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
+    return bytes(found[0][0]) if found else None
 
 
 def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:

@@ -169,19 +169,19 @@ class DurableLog:
         return [frame.whole() for frame in frames]
 
     async def store(
-        self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
+        self, route: Route[Any], data: bytes, events: int, declared: Declared, subject: str = ""
     ) -> tuple[int, bytes]:
-        """Try once to store frames as one entry. Return its number and digest.
+        """Try once to store an entry with so many events. Return its number and digest.
 
         :raises GrantDenied: if this node does not own the route any more
         :raises MeshfoldError: as `JetStream.request`
         """
-        runtime, data = self._runtime, pack(frames)
+        runtime = self._runtime
         runtime.require(Action.OWN, route)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
         subject, began = subject or runtime.subjects.route("s", route.addr), runtime.loop.time()
         try:
-            stored = await self.jetstream.store(subject, data, events_in(frames), declared, timeout_s)
+            stored = await self.jetstream.store(subject, data, events, declared, timeout_s)
         except TransportTimeout:
             if runtime.loop.time() - began >= ACK_S:
                 self._timeouts = min(self._timeouts + 1, TIMEOUTS_MAX)
@@ -193,10 +193,10 @@ class DurableLog:
     async def store_patiently(
         self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
     ) -> int:
-        """As `store`, but try until the broker takes the entry or refuses it. Return its number."""
+        """Try until the broker takes frames as one entry, or refuses them. Return its number. Raises as `store`."""
         while True:
             try:
-                return (await self.store(route, frames, declared, subject))[0]
+                return (await self.store(route, pack(frames), events_in(frames), declared, subject))[0]
             except MeshfoldError as error:
                 if not error.retryable or error.fields.get("because") in ("full", "closed"):
                     raise

@@ -14,8 +14,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX, pack
-from meshfold.mesh.durable.local_store import LocalStore, Row, Totals
+from meshfold.mesh.durable.local_store import LocalStore, Totals
 from meshfold.mesh.durable.messages import Declared, Retention
+from meshfold.mesh.durable.row_log import Row
 
 __all__ = ("Outbox", "Receipt")
 
@@ -61,6 +62,8 @@ class Outbox:
         self._recent_bytes = 0
         self._saved = b""
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        #: called by `notify`
+        self.on_change: Callable[[], None] = lambda: None
 
     async def open(self) -> None:
         """Continue where the last run stopped."""
@@ -104,6 +107,7 @@ class Outbox:
 
     def notify(self) -> None:
         """Wake those calls of `until` whose conditions are true."""
+        self.on_change()
         for woken, condition in self._waiting.items():
             if not woken.done() and condition():
                 woken.set_result(None)
@@ -141,7 +145,7 @@ class Outbox:
             self._recent_bytes -= len(self._recent.popleft().frames)
 
     async def read(self, after: int, last: int) -> list[Row]:
-        """Return the next rows after a number, up to `last`: at least enough for an entry."""
+        """Return the next rows after a number, up to `last`: as many as fit into an entry, and at least one."""
         source = (
             self._recent
             if self._is_recent(after + 1)
@@ -149,11 +153,11 @@ class Outbox:
         )
         rows, size = list[Row](), 0
         for row in source:
-            if row.number > last or size >= ENTRY_BYTES_MAX:
-                break
             if row.number > after:
-                rows.append(row)
                 size += len(row.frames)
+                if row.number > last or (rows and size > ENTRY_BYTES_MAX):
+                    break
+                rows.append(row)
         return rows
 
     async def evict(self, retention: Retention, now_ms: int) -> None:

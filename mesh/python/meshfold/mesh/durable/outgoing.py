@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any, Final
 
 from meshfold.core import EdgeCounters, Route
@@ -20,6 +20,7 @@ from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.options import ShareOptions
 from meshfold.mesh.durable.snapshots import Snapshots
 from meshfold.mesh.durable.writer import CONFIRM_S, IDLE_S, RouteWriter
+from meshfold.mesh.reply import Reply
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("DurableShare",)
@@ -36,6 +37,18 @@ CLOSE_S: Final = 3.0
 CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
 _log = logging.getLogger("meshfold.mesh")
+
+
+@dataclass(slots=True)
+class _Waiter:
+    """A call of `reached`."""
+
+    level: Level
+    #: the last event, and its row as soon as it is sealed
+    seq: int
+    row: int | None
+    done: asyncio.Future[None]
+    timer: asyncio.TimerHandle | None = None
 
 
 class DurableShare(Bridge):
@@ -65,7 +78,8 @@ class DurableShare(Bridge):
         self.staged, self.outbox, self._sender = self.writer.staged, self.writer.outbox, self.writer.sender
         self._envelope = Envelope(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
-        self._before_seq = runtime.graph.flow.published(route)
+        self._published = runtime.graph.flow.published
+        self._before_seq = self._published(route)
         self._tap = runtime.graph.links.tap(
             route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
         )
@@ -75,6 +89,8 @@ class DurableShare(Bridge):
         self._too_large = 0
         #: lost events that `reached` has reported
         self._reported = 0
+        self._waiters: list[_Waiter] = []
+        self.outbox.on_change = self._answer_waiters
         self._final: EdgeCounters | None = None
         self._closing = asyncio.Lock()
         self._start(self._run)
@@ -174,32 +190,81 @@ class DurableShare(Bridge):
             self._acknowledged[one] = max(self._acknowledged[one], min(seq, self._sealed_seq))
         self.outbox.notify()
 
-    def _reached(self, level: Level, timeout_s: float | None) -> Coroutine[Any, Any, None]:
-        seq = self._runtime.graph.flow.published(self.route)
-        return self._wait(level, seq if seq > self._before_seq else 0, timeout_s)
+    def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
+        seq = self._published(self.route)
+        seq = seq if seq > self._before_seq else 0
+        if threading.get_ident() == self._loop_thread and self.options.token is None:
+            # A task would add a tenth to the time of a single event.
+            return Reply(self._when(level, seq, timeout_s), self._loop)
+        return Reply(self._wait(level, seq, timeout_s), self._loop)
 
     async def _wait(self, level: Level, seq: int, timeout_s: float | None) -> None:
-        outbox, sending = self.outbox, level != "queued"
         try:
             async with asyncio.timeout(timeout_s):
-                await self._until(
-                    lambda: (self._sealed_seq >= seq and outbox.is_open) or self._lost(), sending=sending
-                )
-                self._report_lost()
-                last = outbox.last
-                await self._until(
-                    lambda: outbox.written >= last and (outbox.sent >= last or not sending), sending=sending
-                )
-                if sending:
+                if self.options.token is not None and level != "queued":
+                    await self._when("durable", seq, None)
                     await self._check_token()
-                    await self._until(lambda: self._acknowledged.get(level, seq) >= seq, sending=False)
+                    if level == "durable":
+                        return
+                await self._when(level, seq, None)
         except TimeoutError:
-            raise TransportTimeout(
-                f"the events of {self.route.text} are not {level} after {timeout_s} s: {self._obstacle(level)}",
-                fix="they are still on their way, so do not publish them again",
-                subject=self.route.text,
-                timeout_s=timeout_s,
-            ) from None
+            raise self._late(level, timeout_s) from None
+
+    def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
+        outbox = self.outbox
+        if not self.in_cut and self._tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
+            # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
+            self.stage(1)
+        waiter = _Waiter(level, seq, None, self._loop.create_future())
+        if not self._answer(waiter):
+            self._waiters.append(waiter)
+            if timeout_s is not None:
+                waiter.timer = self._loop.call_later(timeout_s, self._time_out, waiter, timeout_s)
+        return waiter.done
+
+    def _answer_waiters(self) -> None:
+        if self._waiters:
+            self._waiters = [one for one in self._waiters if not self._answer(one)]
+
+    def _answer(self, waiter: _Waiter) -> bool:
+        """Give a waiter its result or error. Return False if it has to wait on."""
+        if not waiter.done.done():
+            try:
+                if not self._has_reached(waiter):
+                    return False
+                waiter.done.set_result(None)
+            except MeshfoldError as error:
+                waiter.done.set_exception(error)
+        if waiter.timer is not None:
+            waiter.timer.cancel()
+        return True
+
+    def _has_reached(self, waiter: _Waiter) -> bool:
+        """Raises as `reached`."""
+        outbox, sending = self.outbox, waiter.level != "queued"
+        if waiter.row is None:
+            self._report_lost()
+            if self._sealed_seq >= waiter.seq and outbox.is_open:
+                waiter.row = outbox.last
+        row = waiter.row
+        arrived = row is not None and outbox.written >= row and (not sending or outbox.sent >= row)
+        if arrived and self._acknowledged.get(waiter.level, waiter.seq) >= waiter.seq:
+            return True
+        if error := self._error(sending and not arrived):
+            raise error.with_traceback(None)
+        return False
+
+    def _time_out(self, waiter: _Waiter, timeout_s: float) -> None:
+        if not waiter.done.done():
+            waiter.done.set_exception(self._late(waiter.level, timeout_s))
+
+    def _late(self, level: Level, timeout_s: float | None) -> TransportTimeout:
+        return TransportTimeout(
+            f"the events of {self.route.text} are not {level} after {timeout_s} s: {self._obstacle(level)}",
+            fix="they are still on their way, so do not publish them again",
+            subject=self.route.text,
+            timeout_s=timeout_s,
+        )
 
     def _obstacle(self, level: Level) -> object:
         if self._tap.pending:
@@ -208,22 +273,13 @@ class DurableShare(Bridge):
             return self._sender.error or "the broker has not acknowledged them"
         return "no link to another site has them" if level == "replicated" else "no named reader has them"
 
-    def _lost(self) -> int:
-        return self._too_large + sum(self._counted().dropped.values()) - self._reported
-
     def _report_lost(self) -> None:
-        if lost := self._lost():
+        if lost := self._too_large + sum(self._counted().dropped.values()) - self._reported:
             self._reported += lost
             what = f"{lost} events of {self.route.text} were dropped before they were stored"
             raise QueueFull(
                 what, fix="`counters` has the reasons", route=self.route.text, capacity=TAP_EVENTS_MAX
             )
-
-    async def _until(self, condition: Callable[[], object], *, sending: bool) -> None:
-        if not condition():
-            await self.outbox.until(lambda: condition() or self._error(sending))
-            if not condition() and (error := self._error(sending)):
-                raise error.with_traceback(None)
 
     def _error(self, sending: bool) -> MeshfoldError | None:
         if self._state == "closed":

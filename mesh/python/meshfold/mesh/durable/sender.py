@@ -12,13 +12,13 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged, StoreUnavailable
-from meshfold.mesh.durable.entry import fill_entries, unpack
+from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
 from meshfold.mesh.durable.entry_reader import RETRY_S
-from meshfold.mesh.durable.local_store import Row
 from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.messages import Declared
 from meshfold.mesh.durable.outbox import Outbox, Receipt
 from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.row_log import Row
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.security.stored import StoreCheckpoint
 
@@ -30,6 +30,14 @@ VERIFY_S: Final = 3.0
 REFUSED_S: Final = 1.0
 #: A refill compares the entries from this long before the oldest row. With a clock that is further off, some are stored twice.
 CLOCK_SLACK_MS: Final = 3_600_000
+
+
+def _entries(rows: list[Row]) -> list[tuple[bytes, int]]:
+    """Return the entries for rows, each with the number of its events."""
+    if len(rows) == 1 and len(rows[0].frames) <= ENTRY_BYTES_MAX:
+        return [(rows[0].frames, rows[0].events)]
+    entries = fill_entries(frame for row in rows for frame in unpack(row.frames))
+    return [(pack(frames), events_in(frames)) for frames in entries]
 
 
 class Sender:
@@ -129,8 +137,7 @@ class Sender:
         outbox.acknowledged([*(Receipt(sent, *one) for one in parts), Receipt(rows[-1].number, *end)])
 
     async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
-        entries = fill_entries(frame for row in rows for frame in unpack(row.frames))
-        stored = [await self._log.store(self._route, frames, declared) for frames in entries]
+        stored = [await self._log.store(self._route, *entry, declared) for entry in _entries(rows)]
         self.entries += len(stored)
         return stored
 

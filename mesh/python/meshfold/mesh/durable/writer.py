@@ -15,10 +15,10 @@ from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.durable.committer import Committer
 from meshfold.mesh.durable.entry import Batch, Envelope
-from meshfold.mesh.durable.local_store import Row
 from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.options import ShareOptions
 from meshfold.mesh.durable.outbox import Outbox
+from meshfold.mesh.durable.row_log import Row
 from meshfold.mesh.durable.sender import Sender
 from meshfold.mesh.runtime.runtime import Runtime
 

@@ -27,6 +27,8 @@ SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
 #: Messages after which other tasks get a turn.
 TURN_MESSAGES: Final = 64
+#: Seconds for which messages are collected. Waking up for each one costs more than counting it.
+COLLECT_S: Final = 0.01
 PROBLEM: Final = "durable store"
 
 _log = logging.getLogger("meshfold.mesh")
@@ -144,7 +146,9 @@ class StreamKeeper:
             while self.current is ledger:
                 if (message := await reader.poll()) is not None:
                     ledger.count(message)
-                    if not message.seq % TURN_MESSAGES:
+                    if not reader.has_more and not ledger.urgent:
+                        await asyncio.sleep(COLLECT_S)
+                    elif not message.seq % TURN_MESSAGES:
                         await asyncio.sleep(0)
                 if ledger.urgent or loop.time() - settled >= SETTLE_S:
                     check = loop.time() - checked >= CHECK_S

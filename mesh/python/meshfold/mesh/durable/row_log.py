@@ -1,0 +1,98 @@
+"""`RowLog`: a write-ahead log for small rows, in front of the database of a `LocalStore`.
+
+It writes one block where a transaction of SQLite writes eight or more. A record is `salt 8 | length u32 | CRC-32 u32 | rows`. It begins
+at a block, so a torn write damages no earlier one. Only records with the salt that is in the database count. So one transaction can
+take the rows and empty the log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import struct
+import sys
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from meshfold.security.keys import sync_folder
+
+__all__ = ("SALT_BYTES", "Row", "RowLog")
+
+BLOCK_BYTES: Final = 4096
+#: No record begins beyond this size. The file is then written again from its start, which needs no new blocks.
+FILE_BYTES: Final = 64 * BLOCK_BYTES
+#: More frames are not worth writing twice.
+FRAMES_BYTES_MAX: Final = 4 * BLOCK_BYTES
+SALT_BYTES: Final = 8
+_HEAD: Final = struct.Struct(f">{SALT_BYTES}sII")
+
+
+class Row(NamedTuple):
+    """A sealed batch in the outbox of a route."""
+
+    route: str
+    number: int
+    at_ms: int
+    events: int
+    #: as `entry.pack` joins them
+    frames: bytes
+
+
+class RowLog:
+    """The rows that are not in the database yet. Calls block, and raise `OSError`. After an error, close it."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file: int | None = None
+        self._salt: bytes | None = None
+        self._end = 0
+        self.rows: list[Row] = []
+
+    def recover(self, salt: bytes | None) -> None:
+        """Read the rows of the file. It takes no more until `restart`, because they or the salt may be only in the system's cache."""
+        data, self.rows = b"", []
+        with contextlib.suppress(FileNotFoundError):
+            data = self._path.read_bytes()
+        for at in range(0, len(data) - _HEAD.size, BLOCK_BYTES):
+            found, size, checksum = _HEAD.unpack_from(data, at)
+            body = data[at + _HEAD.size : at + _HEAD.size + size]
+            if found == salt and zlib.crc32(found + body) == checksum:
+                self.rows += msgspec.msgpack.decode(body, type=list[Row])
+
+    def restart(self, salt: bytes) -> None:
+        """Begin again, after the database has committed the rows and a new salt."""
+        self._salt, self._end, self.rows = salt, 0, []
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether nothing was appended since `restart`."""
+        return self._salt is not None and not self._end
+
+    def append(self, rows: Sequence[Row]) -> bool:
+        """Write all rows or none, and wait for the disk. Return False if the database has to take them instead."""
+        size = sum(len(row.frames) for row in rows)
+        if self._salt is None or self._end >= FILE_BYTES or size > FRAMES_BYTES_MAX:
+            return False
+        if self._file is None:
+            self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
+            sync_folder(self._path.parent)
+        body = msgspec.msgpack.encode(rows)
+        record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
+        record += bytes(-len(record) % BLOCK_BYTES)
+        while record:
+            written = os.pwrite(self._file, record, self._end)
+            record, self._end = record[written:], self._end + written
+        if sys.platform == "darwin":
+            fcntl.fcntl(self._file, fcntl.F_FULLFSYNC)
+        self.rows += rows
+        return True
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        file, self._file, self._salt, self.rows = self._file, None, None, []
+        if file is not None:
+            os.close(file)
