@@ -31,6 +31,7 @@ from meshfold.mesh.durable.messages import chunk_id
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.payloads.messages import ChunkQuery
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
+from storing import restart_server
 from waiting import WAIT_S, until
 
 SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
@@ -247,6 +248,31 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
                 assert meter.moved < CHUNK_BYTES and reader.session.runtime.refusals.rejected["short"]
                 assert (await reader.graph.payloads.aopen(event)).value == DATA
             await until(lambda: not meter.open)
+
+
+@pytest.mark.slow
+async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_error(
+    mesh: LocalMesh, file: Path
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        edge.share(SCANS, contract="at_least_once")
+        file.with_name("other").write_bytes(DATA[:99])
+        lost, again = (
+            edge.graph.payloads.publish_file(SCANS, one) for one in (file, file.with_name("other"))
+        )
+        for event in (lost, again):
+            await edge.store_payload(event, WAIT_S)
+        restart_server(mesh)
+        with hub.graph.stream(SCANS) as events:
+            hub.read(SCANS, since="first")
+            first, second = [await asyncio.wait_for(anext(events), WAIT_S) for _ in range(2)]
+        assert await asyncio.to_thread(read, hub, first, 0, 9) == DATA[:9]
+        await edge.store_payload(again, WAIT_S)
+        for event in (lost, again):
+            edge.graph.payloads.evict(event)
+        assert (await hub.graph.payloads.aopen(second)).value == DATA[:99]
+        with pytest.raises(PayloadGone):
+            await hub.graph.payloads.aopen(first)
 
 
 @pytest.mark.slow

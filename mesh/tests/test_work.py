@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.term import Term
+from meshfold.mesh.work.work import Work
 from meshfold.security import Capability
 from storing import eventually, grant, read_all, restart_server, values
 from voting import NAMES
@@ -159,6 +161,41 @@ async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh:
         hub.graph.publish(NUMBERS, 3)
         await until(lambda: len(totals) >= 3)
         assert [one.value for one in totals] == [1, 3, 6]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("returns", ["newest", "outdated"])
+async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_silently(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, returns: str
+) -> None:
+    monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
+    async with mesh.node("hub") as hub:
+        hub.share(NUMBERS, contract="at_least_once")
+        totals = collect(hub, TOTALS)
+        for number, name in enumerate(("outdated", "newest"), 1):
+            async with worker(mesh, name) as node:
+                work = await node.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S)
+                await eventually(partial(is_trimmed, work))
+                hub.graph.publish(NUMBERS, number)
+                await eventually(lambda: len(totals) == hub.graph.flow.published(NUMBERS))
+        assert not any(
+            NUMBERS.address.encode() in one.read_bytes()
+            for one in mesh.state_dir.glob("nodes/newest/durable.db*")
+        )
+        restart_server(mesh)
+        async with worker(mesh, returns) as node:
+            work = node.singleton("totals", lease=LEASE_S)(add_up)
+            hub.graph.publish(NUMBERS, 3)
+            await eventually(lambda: totals[-1].value == 6 and work.tasks()[0].counters.get("read") == 3)
+            lost = "lost_commits" in work.tasks()[0].counters
+        assert (values(totals), lost) == (
+            ([1, 3, 6], False) if returns == "newest" else ([1, 3, 1, 3, 6], True)
+        )
+
+
+def is_trimmed(work: Work) -> bool:
+    term = work.term("main")
+    return term is not None and bool(vars(term)["_trimmed_seq"])
 
 
 @pytest.mark.slow

@@ -9,11 +9,18 @@ from typing import Any, Final, Literal
 
 from meshfold.consensus import Token
 from meshfold.core import Address, Route
-from meshfold.core.errors import MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout, WiringError
+from meshfold.core.errors import (
+    KeyMissing,
+    MeshfoldError,
+    StoreDamaged,
+    StoreUnavailable,
+    TransportTimeout,
+    WiringError,
+)
 from meshfold.core.model.registry import Action
 from meshfold.mesh.durable.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
 from meshfold.mesh.durable.entry_reader import RETRY_S, EntryReader
-from meshfold.mesh.durable.follower import Follower
+from meshfold.mesh.durable.follower import KEY_POLL_S, Follower, key_is_gone
 from meshfold.mesh.durable.jetstream import FULL, JetStream
 from meshfold.mesh.durable.messages import (
     Acknowledge,
@@ -33,6 +40,7 @@ from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Header, Identity, Opened
 from meshfold.security.stored import stored_address
 
 __all__ = ("DurableLog",)
@@ -168,6 +176,25 @@ class DurableLog:
             frames.append(sealer.events(address, payload=b"", **fields))
         return [frame.whole() for frame in frames]
 
+    async def open(
+        self, route: Route[Any], address: Address, frame: bytes, writer: Identity
+    ) -> Opened | None:
+        """Open a frame that `seal` made for an address. Wait for its key, and return None if that was shredded.
+
+        :raises GrantDenied: if this node needs REPLAY_READ for the key
+        :raises FrameRejected: if it is not valid
+        """
+        runtime, attempts = self._runtime, 0
+        while True:
+            try:
+                return runtime.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
+            except KeyMissing:
+                attempts += 1
+            if key_is_gone(runtime, route, Header.parse(frame), attempts):
+                return None
+            self._policy_sync.request_keys()
+            await asyncio.sleep(KEY_POLL_S)
+
     async def store(
         self, route: Route[Any], data: bytes, events: int, declared: Declared, subject: str = ""
     ) -> tuple[int, bytes]:
@@ -265,14 +292,17 @@ class DurableLog:
                 self._generation = str(found["generation"]), now_ms
             return self._generation[0]
 
-    async def trim(self, route: Route[Any], before_seq: int, generation: str | None = None) -> bool:
+    async def trim(
+        self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
+    ) -> bool:
         """Remove the entries of a route before a number. Return False, and remove none, if the broker has lost data.
 
         :param generation: the one that the number is from; None takes that of the last declaration
+        :param mark: see `RouteState.mark`
         :raises MeshfoldError: as `declare`
         """
         query, declared = self._declaration(route)
-        trim = Trim(route.address, before_seq, generation or declared.generation)
+        trim = Trim(route.address, before_seq, generation or declared.generation, mark)
         done = bool((await self._voters.ask("durable_trim", to_document(trim), ASK_S))["done"])
         if not done:
             await self._declare(query)

@@ -117,6 +117,8 @@ class RouteState(msgspec.Struct, frozen=True):
     size_bytes: int
     #: the number of the newest entry that was removed because of the retention
     expired_seq: int
+    #: the highest number that an owner has named when it trimmed the route; it stays when the broker loses data
+    mark: int = 0
 
 
 class Following(msgspec.Struct, frozen=True):
@@ -174,6 +176,7 @@ class Trim(msgspec.Struct, frozen=True):
     route: str
     before_seq: _Number
     generation: str
+    mark: _Number = 0
 
 
 class Acknowledge(msgspec.Struct, frozen=True):

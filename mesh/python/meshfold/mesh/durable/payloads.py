@@ -14,7 +14,6 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
-    KeyMissing,
     MeshfoldError,
     PayloadGone,
     StoreUnavailable,
@@ -25,7 +24,6 @@ from meshfold.core.errors import (
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.durable.entry import Envelope, Sections, unpack
-from meshfold.mesh.durable.follower import KEY_POLL_S, key_is_gone
 from meshfold.mesh.durable.jetstream import NO_MESSAGE
 from meshfold.mesh.durable.log import DurableLog
 from meshfold.mesh.durable.messages import Declared, FetchChunk, chunk_id, from_document, to_document
@@ -33,9 +31,8 @@ from meshfold.mesh.durable.options import ShareOptions
 from meshfold.mesh.durable.proofs import ASK_S
 from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.security import Header, Identity, Opened
+from meshfold.security import Identity, Opened
 from meshfold.security.stored import chunk_address
 
 __all__ = ("StoredPayloads",)
@@ -56,12 +53,9 @@ class _Writer(msgspec.Struct):
 class StoredPayloads:
     """Stores and fetches chunks for one node. Call it in the node's event loop."""
 
-    def __init__(
-        self, runtime: Runtime, voters: VoterClient, policy_sync: PolicySync, log: DurableLog
-    ) -> None:
+    def __init__(self, runtime: Runtime, voters: VoterClient, log: DurableLog) -> None:
         self._runtime = runtime
         self._voters = voters
-        self._policy_sync = policy_sync
         self._log = log
 
     async def store(self, event: Event[Any], options: ShareOptions, timeout_s: float) -> None:
@@ -160,15 +154,8 @@ class StoredPayloads:
         return Identity.parse(writer.identity), from_document(answer.get("message"), _Message)
 
     async def _open(self, route: Route[Any], frame: bytes, writer: Identity) -> Opened:
-        runtime, address, attempts = self._runtime, chunk_address(route.addr), 0
-        while True:
-            try:
-                return runtime.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
-            except KeyMissing:
-                attempts += 1
-            if key_is_gone(runtime, route, Header.parse(frame), attempts):
-                raise PayloadGone(
-                    f"the key of a payload of {route.text} was shredded", event="", route=route.text
-                )
-            self._policy_sync.request_keys()
-            await asyncio.sleep(KEY_POLL_S)
+        if (opened := await self._log.open(route, chunk_address(route.addr), frame, writer)) is None:
+            raise PayloadGone(
+                f"the key of a payload of {route.text} was shredded", event="", route=route.text
+            )
+        return opened

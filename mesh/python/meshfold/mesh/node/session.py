@@ -151,7 +151,7 @@ class Session:
         log = DurableLog(
             self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send
         )
-        payloads = StoredPayloads(self.runtime, self.voter_client, self.policy_sync, log)
+        payloads = StoredPayloads(self.runtime, self.voter_client, log)
         return DurableRoutes(self.runtime, self.responder, self.bridges, log, payloads)
 
     def _outboxes(self) -> list[dict[str, Any]]:

@@ -148,6 +148,10 @@ class PayloadClient:
             if not any(one.retryable for one in errors):
                 raise errors[0]
             because, ask_s = "; ".join(one.what for one in errors), min(2 * ask_s, timeout_s)
+            if len(errors) < len(places):
+                because += (
+                    "; the store does not have it, because it was never stored, has expired or was lost"
+                )
             await asyncio.sleep(PAUSE_S)
         raise TransportTimeout(
             f"the producer of {event.route.text} sent no payload for {timeout_s} s: {because}",

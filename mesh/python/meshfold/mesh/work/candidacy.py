@@ -14,8 +14,9 @@ from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, 
 from meshfold.mesh.durable import DurableLog, Position
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.work.journal import Journal
+from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
-from meshfold.mesh.work.records import JournalState
+from meshfold.mesh.work.records import JournalState, commits_between
 from meshfold.mesh.work.roster import Roster, TaskReport
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.task_graph import Head, TaskGraph
@@ -29,7 +30,7 @@ _log = logging.getLogger("meshfold.mesh")
 RETRY_S: Final = 1.0
 #: The same after a term was ended by another one.
 DEPOSED_S: Final = 0.25
-#: Seconds to wait for a node that has the commits in memory which the broker has lost.
+#: Seconds to wait for a node that has the commits which the broker has lost.
 REPAIR_S: Final = 15.0
 
 
@@ -52,6 +53,7 @@ class Candidacy:
         candidate: Candidate,
         roster: Roster,
         outputs: Outputs,
+        copy: LocalCopy,
         started: Callable[[], object],
     ) -> None:
         self._runtime = runtime
@@ -59,12 +61,17 @@ class Candidacy:
         self._candidate = candidate
         self._roster = roster
         self._outputs = outputs
+        self._copy = copy
         self._started = started
         self.spec = spec
         self.term: Term | None = None
         #: the last commit of this node, until another node has a later one
         self._memory = JournalState()
         self._behind_since: float | None = None
+
+    async def load(self) -> None:
+        """Remember the last commit of an earlier run of this node. Raises as `LocalCopy.load`."""
+        self._memory = await self._copy.load()
 
     def report(self) -> TaskReport:
         """Return what the other candidates should know."""
@@ -105,12 +112,13 @@ class Candidacy:
         finally:
             self.term = None
             await lease.resign()
+            await self._copy.stop()
 
     async def _serve(self, lease: Lease) -> None:
         runtime, spec, log = self._runtime, self.spec, self._log
         generation = await log.generation(spec.name.journal)
         async with log.follow([spec.name.journal]) as records:
-            journal = Journal(log, records, spec, lease)
+            journal = Journal(log, records, spec, lease, self._copy)
             head = await self._restore(journal)
             graph = TaskGraph(spec, head, journal.state.parts, runtime.clock.physical, self._counters_of)
             again = graph.task.store_lost() if head.generation != generation else []
@@ -134,19 +142,20 @@ class Candidacy:
         if memory.number > state.number:
             state.number, state.parts, state.outputs = memory.number, memory.parts, memory.outputs
         head = Head.of(self.spec, state.parts, self._runtime.clock.physical.now()[0])
-        if (lost := max(reported, state.unreachable) - state.number) > 0:
+        highest = max(reported, state.unreachable, journal.mark)
+        if lost := commits_between(state.number, highest):
             self._give_up_commits(lost)
             # Event numbers will be used again, so readers must not take them for duplicates.
             head.incarnation, head.numbers = os.urandom(8), dict.fromkeys(head.numbers, 0)
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + lost
-            state.number, state.outputs = state.number + lost, []
+            state.number, state.outputs = highest, []
         self._behind_since = None
         return head
 
     def _give_up_commits(self, lost: int) -> None:
         now, path = self._runtime.loop.time(), self.spec.name.journal.text
         self._behind_since = self._behind_since or now
-        what = f"the broker has lost {lost} commits of {path}"
+        what = f"the broker has lost {lost} or more commits of {path}"
         if now - self._behind_since < REPAIR_S:
             raise StoreDamaged(what, fix="waiting for the node that made them", path=path, offset=0)
         _log.error("%s, and no node has them; outputs may be repeated or missing", what)

@@ -11,7 +11,8 @@ import msgspec
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
 from meshfold.mesh.durable import DurableLog, Follower, Origin, Sections, StoredBatch
-from meshfold.mesh.work.records import JournalState, Output, Record
+from meshfold.mesh.work.local_copy import LocalCopy
+from meshfold.mesh.work.records import JournalState, Output, Record, next_number
 from meshfold.mesh.work.task import TaskSpec
 
 __all__ = ("Journal", "journal_bytes")
@@ -36,18 +37,27 @@ class Journal:
     :param follower: reads the journal from its first record
     """
 
-    def __init__(self, log: DurableLog, follower: Follower, spec: TaskSpec, lease: Lease) -> None:
+    def __init__(
+        self, log: DurableLog, follower: Follower, spec: TaskSpec, lease: Lease, copy: LocalCopy
+    ) -> None:
         self._log = log
         self._follower = follower
         self._spec = spec
         self._lease = lease
+        self._copy = copy
         self._route = spec.name.journal
         self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
         self._written = 0
         self._changes, self._changes_bytes = CHANGES_MAX, 0
         self.state = JournalState()
-        #: where the last snapshot is in the store; earlier records are not needed
-        self.snapshot_seq = 0
+        #: where the last snapshot is in the store, and its number; earlier records are not needed
+        self.snapshot_seq = self.snapshot_number = 0
+
+    @property
+    def mark(self) -> int:
+        """The number of the last snapshot that the voters know of, after `claim`."""
+        known = self._follower.entries.following.routes.get(self._route.address)
+        return 0 if known is None else known.mark
 
     async def claim(self) -> None:
         """Fence all earlier terms, and read what they have committed.
@@ -74,14 +84,20 @@ class Journal:
         """
         size = sum(len(name) + len(data) for name, data in parts.items())
         self._check_size(size + sum(len(one.meta) + len(one.payload) for one in outputs))
-        token, first = self._lease.token.number, self.state.number + 1
+        token = self._lease.token.number
+        first = next_number(self.state.number, token)
         for number in range(first, first + ATTEMPTS_MAX):
             if self._changes < CHANGES_MAX and self._changes_bytes < max(size, CHANGES_BYTES):
                 if await self._write(Record("change", token, number, self.state.changes(parts), outputs)):
                     return
                 self.request_snapshot()
             elif seq := await self._write(Record("snapshot", token, number, dict(parts), outputs)):
-                self.snapshot_seq, self._changes, self._changes_bytes = seq, 0, 0
+                self.snapshot_seq, self.snapshot_number, self._changes, self._changes_bytes = (
+                    seq,
+                    number,
+                    0,
+                    0,
+                )
                 return
         raise self._not_kept()
 
@@ -109,7 +125,10 @@ class Journal:
         with contextlib.suppress(StoreDamaged):
             batch = Sections(self._written, 1, b"", data)
             seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
-            return seq if await self._read_back() else 0
+            if await self._read_back():
+                if record.kind != "claim":
+                    await self._copy.add(record, self.state)
+                return seq
         return 0
 
     async def _read_back(self) -> bool:

@@ -3,11 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
-__all__ = ("JournalState", "Output", "Record")
+__all__ = ("JournalState", "Output", "Record", "commits_between", "next_number")
+
+#: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of lost ones.
+TERM_COMMITS: Final = 1 << 24
+
+
+def next_number(last: int, token: int) -> int:
+    """Return the number of the commit after `last`, in the term with this token."""
+    return max(last, token * TERM_COMMITS) + 1
+
+
+def commits_between(after: int, last: int) -> int:
+    """Return how many commits there were at least after one number, up to another."""
+    return max(0, min(last - after, (last - 1) % TERM_COMMITS + 1))
 
 
 class Output(msgspec.Struct, array_like=True, frozen=True):

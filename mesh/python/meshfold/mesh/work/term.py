@@ -245,7 +245,7 @@ class Term:
             self._committed.clear()
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
                 if self._trimmed_seq != (seq := self._journal.snapshot_seq):
-                    await self._log.trim(name.journal, seq, generation)
+                    await self._log.trim(name.journal, seq, generation, self._journal.snapshot_number)
                     self._trimmed_seq = seq
                 if self._committed_seq and self._untrimmed_bytes >= TRIM_BYTES:
                     self._untrimmed_bytes = 0

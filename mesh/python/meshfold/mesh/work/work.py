@@ -23,6 +23,7 @@ from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.runtime.work_names import require_work
 from meshfold.mesh.work.candidacy import Candidacy, may_pass
 from meshfold.mesh.work.journal import journal_bytes
+from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.roster import Roster
 from meshfold.mesh.work.shuffle import WINDOW_BYTES
@@ -87,8 +88,9 @@ class Work:
         self._candidacies: dict[str, Candidacy] = {}
         for spec in specs:
             candidate = Candidate(spec.name.election, MeshElectorate(voters), runtime.clock.physical, lease_s)
+            copy = LocalCopy(runtime, self._log, durable.committer.store, spec.name.journal)
             self._candidacies[spec.name.task] = Candidacy(
-                runtime, self._log, spec, candidate, self._roster, self._outboxes, self._wake.set
+                runtime, self._log, spec, candidate, self._roster, self._outboxes, copy, self._wake.set
             )
         self._campaigns: dict[str, asyncio.Task[None]] = {}
         self._state: State = "starting"
@@ -195,6 +197,8 @@ class Work:
                 if not declared:
                     await self._declare_routes()
                     await self._outboxes.open()
+                    for one in self._candidacies.values():
+                        await one.load()
                     declared = True
                 await self._report(self._ttl_s)
                 self._follow_roster()

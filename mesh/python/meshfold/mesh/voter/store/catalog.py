@@ -95,8 +95,8 @@ class Catalog:
 
     def usage(self, address: str, generation: str) -> Usage:
         """The usage of a route as it was saved last."""
-        found = self._get(f"usage/{address}", Usage)
-        return found if found is not None and found.generation == generation else Usage(generation)
+        found = self._get(f"usage/{address}", Usage) or Usage(generation)
+        return found if found.generation == generation else Usage(generation, mark=found.mark)
 
     def writer(self, address: str, tag: bytes) -> Writer | None:
         """A writer of a route."""

@@ -237,7 +237,7 @@ class StoreHandlers:
             return None
         usage = self._usage(address)
         declared = record.contract, record.retention, record.schema, record.secrecy, record.token
-        return RouteState(*declared, usage.events, usage.size_bytes, usage.expired_seq)
+        return RouteState(*declared, usage.events, usage.size_bytes, usage.expired_seq, usage.mark)
 
     async def state(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_state`: contract, retention and usage of a route; nothing if it is not durable.
@@ -333,7 +333,7 @@ class StoreHandlers:
                 and query.before_seq <= end
             )
             if valid:
-                await ledger.trim(address, query.before_seq)
+                await ledger.trim(address, query.before_seq, query.mark)
             return {"done": valid}
 
     async def purge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:

@@ -167,9 +167,11 @@ class Ledger:
         for address in list(self._unpurged):
             await self._purge(address)
 
-    async def trim(self, address: str, before_seq: int) -> None:
+    async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
         """Remove the messages of a route before a number."""
-        self.usage(address).trim(before_seq)
+        usage = self.usage(address)
+        usage.trim(before_seq)
+        usage.mark = max(usage.mark, mark)
         self._unpurged.add(address)
         await self._purge(address)
 

@@ -44,6 +44,8 @@ class Usage(msgspec.Struct):
     expired_seq: int = 0
     #: (run, number) of the last label, by class of subject + writer
     labels: dict[bytes, tuple[int, int]] = {}
+    #: see `RouteState.mark`; the next generation begins with it
+    mark: int = 0
 
     @property
     def events(self) -> int:

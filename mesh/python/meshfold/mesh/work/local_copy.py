@@ -1,0 +1,98 @@
+"""`LocalCopy`: the last commits of a task on the disk of the node that made them, in case the broker loses them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, Final
+
+import msgspec
+from meshfold.core import Route
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
+from meshfold.mesh.durable import DurableLog, Sections
+from meshfold.mesh.durable.entry import Envelope, pack, unpack
+from meshfold.mesh.durable.local_store import LocalStore, Totals
+from meshfold.mesh.durable.row_log import Row
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.work.records import JournalState, Record
+
+__all__ = ("LocalCopy",)
+
+#: Seconds that a commit waits for the disk. After that the work goes on, and a later commit brings the copy up to date.
+DISK_S: Final = 0.5
+#: Seconds without writing after an error.
+RETRY_S: Final = 1.0
+#: Bytes of a record in one frame.
+PART_BYTES: Final = 512 * 1024
+
+_log = logging.getLogger("meshfold.mesh")
+
+
+class LocalCopy:
+    """A snapshot and the changes after it, as rows with the numbers of their commits. They are sealed as the journal is."""
+
+    def __init__(self, runtime: Runtime, log: DurableLog, store: LocalStore, journal: Route[Any]) -> None:
+        self._runtime = runtime
+        self._log = log
+        self._store = store
+        self._journal = journal
+        self._key = f"copy of {journal.address}"
+        self._last = 0
+        self._writing: asyncio.Task[None] | None = None
+        self._retry_at = 0.0
+
+    async def load(self) -> JournalState:
+        """Return the last commit, or an empty state if it is outdated or unreadable. Raises as `LocalStore` and `VoterClient.ask`."""
+        state, last = JournalState(), (await self._store.totals(self._key)).last
+        known = await self._log.state(self._journal) if last else None
+        # A journal without a mark was purged.
+        if known is None or not 0 < known.mark <= last:
+            return state
+        after = 0
+        try:
+            while rows := await self._store.rows(self._key, after, PART_BYTES):
+                for row in rows:
+                    state.apply(await self._open(row))
+                after = rows[-1].number
+        except (FrameRejected, GrantDenied, msgspec.MsgspecError) as error:
+            _log.warning("this node's copy of %s is not used: %s", self._journal.text, error)
+            return JournalState()
+        return state
+
+    async def _open(self, row: Row) -> Record:
+        route, writer = self._journal, self._runtime.identity
+        parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
+        return msgspec.msgpack.decode(b"".join(one.payload or b"" for one in parts if one), type=Record)
+
+    async def add(self, record: Record, state: JournalState) -> None:
+        """Write a commit that counts, and has led to this state. An error of the disk is shown as a problem of the node."""
+        loop = self._runtime.loop
+        if (self._writing is not None and not self._writing.done()) or loop.time() < self._retry_at:
+            return
+        if record.number != self._last + 1:
+            record = Record("snapshot", record.token, record.number, dict(state.parts), record.outputs)
+        self._writing = loop.create_task(self._write(record))
+        await asyncio.wait([self._writing], timeout=DISK_S)
+
+    async def _write(self, record: Record) -> None:
+        route, data, problems = self._journal, msgspec.msgpack.encode(record), self._runtime.problems
+        try:
+            stamp = await self._log.wait_for_stamp(route)
+            parts = (
+                Sections(1, 1, b"", data[at : at + PART_BYTES]) for at in range(0, len(data), PART_BYTES)
+            )
+            frames = pack(frame for part in parts for frame in self._log.seal(route, part, stamp, Envelope()))
+            await self._store.write([Row(self._key, record.number, 0, 0, frames)], {})
+            self._last = record.number
+            if record.kind == "snapshot":
+                await self._store.evict(self._key, Totals(record.number - 1), before_ms=1)
+            problems.clear(self._key)
+        except MeshfoldError as error:
+            self._retry_at = self._runtime.loop.time() + RETRY_S
+            problems.report(self._key, f"only the broker has the state in {route.text}: {error}")
+
+    async def stop(self) -> None:
+        """Stop writing, at the end of a term."""
+        await end_jobs([self._writing] if self._writing else [])
+        self._runtime.problems.clear(self._key)
