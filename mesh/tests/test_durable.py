@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import threading
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -233,3 +235,22 @@ async def test_a_reader_of_metadata_cannot_report_events_as_replicated(mesh: Loc
             await shared.reached("replicated", 0.05)
         await hub.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
         await shared.reached("replicated", WAIT_S)
+
+
+async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_timeout(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, disk = route("hub", "line", "own", schema=Schema.int()), threading.Event()
+    async with mesh.node("hub") as hub:
+        shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
+        monkeypatch.setattr("meshfold.mesh.durable.row_log.RowLog.append", lambda *_: not disk.wait(WAIT_S))
+        hub.graph.publish(own, 1)
+        patient = shared.reached("durable", WAIT_S)
+        await eventually(lambda: shared.counters["entries"])
+        for reply in (shared.reached("durable", 0.02), shared.reached("queued", 0.01)):
+            with pytest.raises(TransportTimeout, match="wait for the disk"):
+                await reply
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(shared.reached("durable", None), 0.01)
+        disk.set()
+        await patient

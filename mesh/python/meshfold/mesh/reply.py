@@ -9,12 +9,13 @@ from typing import Any, Generic, TypeVar
 
 from meshfold.core.errors import TransportTimeout, WiringError
 
-__all__ = ("Reply",)
+__all__ = ("Reply", "is_inside")
 
 T = TypeVar("T")
 
 
-def _is_inside(loop: asyncio.AbstractEventLoop) -> bool:
+def is_inside(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether this thread runs an event loop."""
     try:
         return asyncio.get_running_loop() is loop
     except RuntimeError:
@@ -32,7 +33,7 @@ class Reply(Generic[T]):
         self._future: concurrent.futures.Future[T] | None = None
         if isinstance(work, asyncio.Future):
             self._task = work
-        elif _is_inside(loop):
+        elif is_inside(loop):
             self._task = loop.create_task(work)
         else:
             self._future = asyncio.run_coroutine_threadsafe(work, loop)

@@ -44,8 +44,11 @@ class Output(Protocol):
         """The number of events that wait to be sealed."""
         ...
 
-    def stage(self, events: int) -> bool:
-        """Seal so many waiting events into `staged`. Return False if that is not possible now."""
+    def stage(self, events: int, writing: int = 0) -> bool:
+        """Seal so many waiting events into `staged`. Return False if that is not possible now.
+
+        :param writing: the staged rows that are being written
+        """
         ...
 
 
@@ -195,7 +198,12 @@ class Committer:
         if not cut or not (events or any(one.in_cut for one in taken)):
             notes = {}
         if taken or notes:
-            await self.store.write([row for rows in taken.values() for row in rows], notes)
+            written = self.store.write([row for rows in taken.values() for row in rows], notes)
+            # A backlog is sealed while the disk works.
+            for output, rows in taken.items():
+                if not output.in_cut and (backlog := output.pending):
+                    output.stage(backlog, len(rows))
+            await written
         for output, rows in taken.items():
             del output.staged[: len(rows)]
             output.outbox.written = rows[-1].number

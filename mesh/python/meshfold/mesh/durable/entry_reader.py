@@ -29,9 +29,10 @@ HEARTBEAT_S: Final = 1.0
 #: large message can take that long on a slow link.
 SILENT_BEATS: Final = 3
 SILENT_BEATS_MAX: Final = 96
-#: Seconds before a failed request is repeated; they double up to the maximum.
+#: Seconds before a failed request is repeated. The longer pause begins after the time in which a cluster elects a leader.
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 0.8
+ELECTION_S: Final = 12.0
 #: Bytes that may wait here, each message counted with 256 more. The server's flow control normally stops it earlier.
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
 #: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time, messages left.
@@ -131,7 +132,7 @@ class EntryReader:
         :raises MeshfoldError: what `create` raises, unless a retry can help
         """
         problems, subject = self._runtime.problems, f"consumer {id(self)}"
-        pause_s = RETRY_S
+        pause_s, began = RETRY_S, self._runtime.loop.time()
         while self._consumer is None:
             next_at = self._runtime.loop.time() + pause_s
             try:
@@ -141,7 +142,7 @@ class EntryReader:
                     raise
                 problems.report(subject, f"a reader of the store waits: {error}")
                 await asyncio.sleep(next_at - self._runtime.loop.time())
-                pause_s = min(2 * pause_s, RETRY_S_MAX)
+                pause_s = 2 * RETRY_S if next_at - began < ELECTION_S else RETRY_S_MAX
             finally:
                 problems.clear(subject)
 

@@ -145,8 +145,8 @@ class LocalStore:
         """Reading does not move rows to the database, so that it works on a full disk."""
         return [row for row in self._log.rows if row.route == route and row.number > after]
 
-    async def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> None:
-        """Write all or nothing. It is on the disk on return. A failed call may be repeated."""
+    def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
+        """Begin to write all or nothing. It is on the disk when the result is there. A failed call may be repeated."""
 
         def work(db: sqlite3.Connection) -> None:
             if notes or not self._log.append(rows):
@@ -154,7 +154,7 @@ class LocalStore:
                     db.executemany(_INSERT, rows)
                     db.executemany(_NOTE, notes.items())
 
-        await self._call(work)
+        return self._call(work)
 
     async def note(self, key: str) -> bytes | None:
         """Return a note, or None."""

@@ -135,10 +135,9 @@ class Outbox:
         return row
 
     def acknowledged(self, receipts: list[Receipt]) -> None:
-        """Add the receipts of the next rows."""
+        """Add the receipts of the next rows. The caller notifies."""
         self.receipts.extend(receipts)
         self._drop_recent()
-        self.notify()
 
     def _drop_recent(self) -> None:
         while self._recent and (self._recent_bytes > RECENT_BYTES_MAX or self._recent[0].number <= self.sent):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import threading
 from dataclasses import dataclass
 from typing import Any, Final
@@ -48,7 +49,9 @@ class _Waiter:
     seq: int
     row: int | None
     done: asyncio.Future[None]
-    timer: asyncio.TimerHandle | None = None
+    timeout_s: float | None
+    #: by the clock of the event loop
+    deadline: float
 
 
 class DurableShare(Bridge):
@@ -90,6 +93,8 @@ class DurableShare(Bridge):
         #: lost events that `reached` has reported
         self._reported = 0
         self._waiters: list[_Waiter] = []
+        #: fires no later than the first deadline of the waiters
+        self._timer: asyncio.TimerHandle | None = None
         self.outbox.on_change = self._answer_waiters
         self._final: EdgeCounters | None = None
         self._closing = asyncio.Lock()
@@ -156,7 +161,7 @@ class DurableShare(Bridge):
         """The number of events that wait to be sealed."""
         return self._tap.pending
 
-    def stage(self, events: int) -> bool:
+    def stage(self, events: int, writing: int = 0) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
         left = events
         if not left:
@@ -169,7 +174,10 @@ class DurableShare(Bridge):
         )
         if not self.outbox.is_open or (self.outbox.is_full and not completes_cut):
             return False
-        while left > 0 and (self.in_cut or (len(self.staged) < STAGED_MAX and not self.outbox.is_full)):
+        while left > 0 and (
+            self.in_cut
+            or (len(self.staged) < STAGED_MAX + min(writing, STAGED_MAX) and not self.outbox.is_full)
+        ):
             if (stamp := self._log.stamp(self.route)) is None:
                 return False
             if (batch := self._tap.drain(min(left, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)) is None:
@@ -180,7 +188,7 @@ class DurableShare(Bridge):
                 self.staged.append(self.outbox.add(frames, batch.count, stamp >> 16))
             except TooLarge:
                 self._too_large += batch.count
-        if self._tap.pending:
+        if writing or self._tap.pending:
             self._committer.wake()
         return True
 
@@ -215,11 +223,11 @@ class DurableShare(Bridge):
         if not self.in_cut and self._tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
             self.stage(1)
-        waiter = _Waiter(level, seq, None, self._loop.create_future())
+        deadline = math.inf if timeout_s is None else self._loop.time() + timeout_s
+        waiter = _Waiter(level, seq, None, self._loop.create_future(), timeout_s, deadline)
         if not self._answer(waiter):
             self._waiters.append(waiter)
-            if timeout_s is not None:
-                waiter.timer = self._loop.call_later(timeout_s, self._time_out, waiter, timeout_s)
+            self._time_out_at(deadline)
         return waiter.done
 
     def _answer_waiters(self) -> None:
@@ -235,8 +243,6 @@ class DurableShare(Bridge):
                 waiter.done.set_result(None)
             except MeshfoldError as error:
                 waiter.done.set_exception(error)
-        if waiter.timer is not None:
-            waiter.timer.cancel()
         return True
 
     def _has_reached(self, waiter: _Waiter) -> bool:
@@ -254,9 +260,19 @@ class DurableShare(Bridge):
             raise error.with_traceback(None)
         return False
 
-    def _time_out(self, waiter: _Waiter, timeout_s: float) -> None:
-        if not waiter.done.done():
-            waiter.done.set_exception(self._late(waiter.level, timeout_s))
+    def _time_out_at(self, deadline: float) -> None:
+        if deadline < (self._timer.when() if self._timer else math.inf):
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(deadline, self._time_out)
+
+    def _time_out(self) -> None:
+        self._timer, now = None, self._loop.time()
+        for one in self._waiters:
+            if one.deadline <= now and not self._answer(one):
+                one.done.set_exception(self._late(one.level, one.timeout_s))
+        self._answer_waiters()
+        self._time_out_at(min((one.deadline for one in self._waiters), default=math.inf))
 
     def _late(self, level: Level, timeout_s: float | None) -> TransportTimeout:
         return TransportTimeout(
@@ -269,6 +285,8 @@ class DurableShare(Bridge):
     def _obstacle(self, level: Level) -> object:
         if self._tap.pending:
             return "the outbox is full" if self.outbox.is_full else "they wait for keys or for the disk"
+        if self.outbox.written < self.outbox.last and (level == "queued" or not self._sender.error):
+            return "they wait for the disk"
         if self.outbox.sent < self.outbox.last:
             return self._sender.error or "the broker has not acknowledged them"
         return "no link to another site has them" if level == "replicated" else "no named reader has them"
@@ -321,4 +339,6 @@ class DurableShare(Bridge):
             if lost:
                 _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
             await self.writer.close()
+            if self._timer is not None:
+                self._timer.cancel()
             await self._live.close()

@@ -66,7 +66,7 @@ class RouteWriter:
             lambda: log.declare(route, options.contract, options.retention, options.token),
         )
 
-    def stage(self, events: int) -> bool:
+    def stage(self, events: int, writing: int = 0) -> bool:
         """Return True: nothing waits to be sealed."""
         return True
 

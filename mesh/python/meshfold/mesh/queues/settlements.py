@@ -15,6 +15,7 @@ from meshfold.core.errors import LeaseExpired, MeshfoldError, TransportTimeout, 
 from meshfold.mesh.queues.host_client import HostClient
 from meshfold.mesh.queues.messages import JOB_BYTES_MAX, JOBS_MAX, MemberQuery, Outcome, Settled, SettleQuery
 from meshfold.mesh.records import convert
+from meshfold.mesh.reply import is_inside
 
 __all__ = ("Settlement", "Settlements", "refuse_in_loop")
 
@@ -27,11 +28,7 @@ def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
 
     :raises WiringError: if it runs the node's event loop
     """
-    try:
-        inside = asyncio.get_running_loop() is loop
-    except RuntimeError:
-        return
-    if inside:
+    if is_inside(loop):
         raise WiringError("waiting inside the node's event loop would block it", fix=instead, item="queue")
 
 
