@@ -52,6 +52,8 @@ class End:
         self.published: dict[str, list[Parcel]] = {}
         self.stored: dict[str, list[Parcel]] = {}
         self.denied: set[str] = set()
+        #: parcels in each run
+        self.run_length = 1
         self.restart()
 
     def _admit(self, card: Card) -> None:
@@ -86,6 +88,8 @@ class End:
             )
             for parcel in parcels[lane.head.parcels :]:
                 journal.append(lane, parcel, now.wall_ms)
+                lane.open_run.parcels = lane.head.parcels % self.run_length
+                journal.end_run(lane, 0 if lane.open_run.parcels else self.run_length)
         for route, lane in journal.incoming.items():
             while (number := journal.unstored(lane)) is not None:
                 self.stored.setdefault(route, []).append(journal.parcel(lane, number))
@@ -103,6 +107,8 @@ class Simulation:
         self.now = Now(0, 0)
         self.loss = self.disorder = 0.0
         self.delay_steps = 1
+        #: larger messages are withheld
+        self.size_max = 2**20
         self.seen: list[bytes] = []
         self._steps = 0
         self._path: list[tuple[int, float, int, bytes]] = []
@@ -122,7 +128,11 @@ class Simulation:
     def _carry(self, to: int, message: bytes) -> None:
         rng = self.rng
         self.seen.append(message)
-        for _ in range(0 if rng.random() < self.loss else 1 + (rng.random() < self.disorder)):
+        for _ in range(
+            0
+            if rng.random() < self.loss or len(message) > self.size_max
+            else 1 + (rng.random() < self.disorder)
+        ):
             late = rng.randrange(40) if rng.random() < self.disorder else 0
             order = rng.random() if self.disorder else len(self.seen)
             heapq.heappush(self._path, (self._steps + self.delay_steps + late, order, to, message))
@@ -179,9 +189,11 @@ async def pair(folder: Path, relay: str, rules: Rules = RULES) -> AsyncGenerator
 
 
 @contextlib.asynccontextmanager
-async def end(mesh: LocalMesh, other: LocalMesh, listen: str | None = None) -> AsyncGenerator[Node]:
+async def end(
+    mesh: LocalMesh, other: LocalMesh, listen: str | None = None, login: Login | None = None
+) -> AsyncGenerator[Node]:
     async with mesh.node(f"link-{other.name}") as node, asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(sites.run_link(node, other.name, listen=listen))
+        task = tasks.create_task(sites.run_link(node, other.name, listen=listen, login=login))
         try:
             yield node
         finally:

@@ -16,6 +16,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.bench import DURABLE_FIGURES, durable_cases
 from meshfold.mesh.durable import Origin, Position, Retention, Sections
 from meshfold.mesh.durable.messages import Acknowledge, to_document
+from meshfold.mesh.enrolment.link_grants import link_capabilities
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
@@ -224,16 +225,23 @@ def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.Mon
     assert DURABLE_FIGURES[0].run(True) > 0
 
 
-async def test_a_reader_of_metadata_cannot_report_events_as_replicated(mesh: LocalMesh) -> None:
+async def test_only_a_link_that_carries_the_route_can_report_events_as_replicated(mesh: LocalMesh) -> None:
     mesh.grant("link-blind", Capability(Action.META_READ, ">"))
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("link-blind") as blind:
+    mesh.grant("link-oslo", *link_capabilities("0" * 32, [COUNTS.address], (), blind=True)[0])
+    async with (
+        mesh.node("hub") as hub,
+        mesh.node("edge") as edge,
+        mesh.node("link-blind") as blind,
+        mesh.node("link-oslo") as link,
+    ):
         shared, producer = edge.share(COUNTS, contract="at_least_once"), edge.session.runtime.identity
         await store(edge, shared, [1])
         query = to_document(Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated"))
-        await blind.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
+        for reader in (blind, hub):
+            await reader.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
         with pytest.raises(TransportTimeout):
             await shared.reached("replicated", 0.05)
-        await hub.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
+        await link.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
         await shared.reached("replicated", WAIT_S)
 
 

@@ -12,7 +12,19 @@ from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.durable.position import Seen
 from meshfold.mesh.sites import Budget, Rules
 from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.messages import RANGES_MAX, Mark, Offer, Parcel, Receipt, Signed, decode, encode
+from meshfold.mesh.sites.messages import (
+    RANGES_MAX,
+    Data,
+    Mark,
+    Message,
+    Offer,
+    Packet,
+    Parcel,
+    Receipt,
+    Signed,
+    decode,
+    encode,
+)
 from meshfold.mesh.sites.names import METADATA
 from meshfold.security.tunnel import check_statement, link_id
 
@@ -182,7 +194,7 @@ def test_impossible_checkpoints_of_the_other_end_are_refused() -> None:
             Signed(tunnel.sign(encode(huge))),
             [3, 1],
         ):
-            sim.a.endpoint.receive(tunnel.seal(encode(message)), sim.now)
+            sim.a.endpoint.receive(tunnel.seal(encode((message, False))), sim.now)
         assert sim.a.journal.totals.rejected == {"unsigned": 1, "sig": 1, "limit": 1, "decode": 1}
         assert not sim.a.journal.lanes
 
@@ -250,3 +262,85 @@ def test_a_full_disk_confirms_nothing_that_it_does_not_hold(tmp_path: Path) -> N
         sim.b.db.execute("PRAGMA max_page_count = 10000")
         sim.settle()
         assert sim.b.stored == sim.a.published
+
+
+@pytest.mark.parametrize(("size_max", "offers_arrive"), [(900, True), (100, False)])
+def test_the_receiver_notices_a_relay_that_passes_only_small_messages(
+    size_max: int, offers_arrive: bool
+) -> None:
+    with closing(Simulation(0, Rules())) as sim:
+        sim.a.publish("x")
+        sim.settle()
+        sim.size_max, journal = size_max, sim.b.journal
+        sim.a.publish("x")
+        sim.step(50)
+        assert journal.totals.sender_behind
+        assert (journal.lag_ms(journal.incoming["x"], sim.now.wall_ms) > 45_000) == offers_arrive
+        sim.size_max = 2**20
+        sim.settle()
+        assert not journal.totals.sender_behind and not journal.lag_ms(journal.incoming["x"], sim.now.wall_ms)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
+    with closing(Simulation(seed, Rules(newest_first=(">",), budget=Budget(2500, 1)))) as sim:
+        sim.loss, sim.disorder, sim.a.run_length = 0.1, 0.03, 5
+        for _ in range(50):
+            for _ in range(4):
+                sim.a.publish("x")
+            if sim.rng.random() < 0.02:
+                sim.rng.choice(sim.ends).restart()
+            sim.step()
+        sim.step(100)
+        sim.settle()
+        numbers, incomplete = [sim.a.published["x"].index(one) for one in sim.b.stored["x"]], set[int]()
+        assert numbers != sorted(numbers) == list(range(200))
+        for run, chunk in (divmod(number, 5) for number in numbers):
+            assert (run in incomplete) == (chunk > 0)
+            incomplete = incomplete | {run} if chunk < 4 else incomplete - {run}
+            # One that overtakes, and one that is next in order.
+            assert len(incomplete) <= 2
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
+    with closing(Simulation(seed, Rules(newest_first=(">",), keep_s=20))) as sim:
+        rng, victim, tunnel = sim.rng, sim.a, sim.b.tunnel
+        victim.publish("x")
+        sim.settle()
+
+        def number() -> int:
+            return rng.choice((*range(12), 2**60, 2**62))
+
+        def mark() -> Mark:
+            return Mark(number(), number(), number())
+
+        for serial in range(1, 200):
+            ours, theirs = victim.journal.outgoing["x"], bytes([serial // 20] * 8)
+            early = tuple((number(), number()) for _ in range(rng.randrange(3)))
+            asked = victim.endpoint._senders["x"]._serial
+            checkpoints = (
+                Offer(
+                    theirs,
+                    serial,
+                    rng.choice("yz"),
+                    False,
+                    rng.choice((mark(), Mark(), Mark())),
+                    mark(),
+                    number(),
+                ),
+                Receipt(
+                    ours.id, asked, rng.choice((mark(), ours.floor, ours.head)), number(), early, number()
+                ),
+            )
+            lies: list[Message] = [Signed(tunnel.sign(encode(one))) for one in checkpoints]
+            lies += [Data(theirs, number(), Parcel(1, b"", b"?"), (number(), number())) for _ in range(4)]
+            for lie in lies:
+                victim.endpoint.receive(tunnel.seal(encode(Packet(lie))), sim.now)
+            victim.publish("x")
+            sim.step()
+            assert all(victim.journal.lag_ms(lane, sim.now.wall_ms) >= 0 for lane in victim.journal.lanes)
+        assert victim.stored
+        for one in sim.ends:
+            one.restart()
+        sim.settle()

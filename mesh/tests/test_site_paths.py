@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from brokers import NatsBroker
 from linking import (
     MARKER,
     RULES,
@@ -29,6 +30,7 @@ from linking import (
 )
 from meshfold.core.ports import Message
 from meshfold.mesh import sites
+from meshfold.mesh.broker import Permissions
 from meshfold.mesh.durable.messages import Checked
 from meshfold.mesh.enrolment.link_grants import carries, is_link_grant
 from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
@@ -36,7 +38,8 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.transport import NatsTransport
+from meshfold.mesh.sites.link import SUBJECTS_DENIED
+from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.voter.store.ledger import Ledger
 from separate_folders import founded
 from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
@@ -117,6 +120,30 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
         assert bridge.counters["dropped"] == {"site_expired": 2}
 
 
+async def test_an_end_says_what_its_login_at_the_relay_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
+    relay, right, wrong = NatsBroker(tmp_path / "relay"), ("mflink.>",), ("other.>",)
+
+    async def reports(login: Login | None, problem: str) -> None:
+        async with end(oslo, bergen, login=login):
+            await eventually(
+                lambda: problem in sites.status(folder_of(oslo, bergen))["problems"].get("relay", "")
+            )
+
+    try:
+        async with pair(tmp_path, relay.server.url) as (oslo, bergen):
+            await reports(relay.login("end", Permissions(pub=wrong, sub=right)), SUBJECTS_DENIED)
+            await reports(None, "--relay-creds")
+            await reports(relay.login("end", Permissions(pub=right, sub=wrong)), SUBJECTS_DENIED)
+            login = relay.login("end", Permissions(pub=right, sub=right))
+            async with end(oslo, bergen, login=login), end(bergen, oslo, login=login):
+                await eventually(lambda: sites.status(folder_of(oslo, bergen))["state"] == "current")
+    finally:
+        relay.stop()
+
+
 async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
     tmp_path: Path, relay: str
 ) -> None:
@@ -163,6 +190,7 @@ async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
         sites.invite(oslo.context, "bergen", "nats://127.0.0.1:1", RULES)
         async with oslo.node("link-bergen") as link, oslo.node("operator") as operator:
             book, tag = link.session.runtime.book, bytes.fromhex(link.id)
+            await eventually(lambda: sum(map(is_link_grant, book.grants_of(tag))) == 2)
             first, renewed = sorted(
                 filter(is_link_grant, book.grants_of(tag)), key=lambda one: one.not_after_ms
             )

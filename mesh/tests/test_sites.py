@@ -39,9 +39,11 @@ from meshfold.mesh import Node, sites
 from meshfold.mesh.cli.trace import find_spans
 from meshfold.mesh.context import Context
 from meshfold.mesh.durable import Retention
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.enrolment.link_grants import carries
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import LinkFolder, Rules
+from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.merge_rules import Written, merge
 from meshfold.mesh.sites.messages import Parcel, encode
@@ -127,6 +129,47 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
             await eventually(lambda: {one.key: one.value for one in events} == {"a": 2, "b": 3})
             await store(edge, latest, [4], key="a")
             await eventually(lambda: events[-1].value == 4)
+
+
+@pytest.mark.slow
+async def test_newest_first_sends_large_events_backwards_and_skips_replaced_values(
+    tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    closed, close = list[str](), Collector.close
+
+    async def note_and_close(collector: Collector) -> None:
+        if collector.caught_up:
+            closed.append(collector._route.text)
+        await close(collector)
+
+    def sent(field: str) -> dict[str, int]:
+        return {row["route"]: row[field] for row in sites.status(folder_of(oslo, bergen))["routes"]}
+
+    async def has_only_snapshots() -> bool:
+        async with edge.session.durable.log.follow([state]) as follower:
+            return {one.schema_id async for one in follower.backlog()} == {SNAPSHOT_SCHEMA}
+
+    monkeypatch.setattr(Collector, "close", note_and_close)
+    rules = Rules(RULES.routes, interval_s=0.2, keep_bytes=2**24, newest_first=(">",))
+    state = route("edge", "line", "state", schema=Schema.bytes())
+    blobs, last = [os.urandom(2**20) for _ in range(6)], os.urandom(100_000)
+    async with pair(tmp_path, relay, rules) as (oslo, bergen), oslo.node("edge") as edge, end(oslo, bergen):
+        await meet(oslo, bergen)
+        await store(edge, latest := edge.share(state, contract="latest"), [b"first"])
+        for blob in blobs:
+            await store(edge, edge.share(BLOBS, contract="at_least_once"), [blob])
+        await eventually(lambda: sent("backlog").get(BLOBS.text) == 6 and state.text in closed)
+        await store(edge, latest, [b"replaced", last])
+        async with asyncio.timeout(WAIT_S):
+            while not await has_only_snapshots():  # noqa: ASYNC110 - it depends on the voter
+                await asyncio.sleep(0.5)
+        async with end(bergen, oslo), bergen.node("panel") as panel:
+            assert [blobs.index(one.value) for one in await arrivals(bergen, 6, BLOBS)] == [5, 4, 3, 2, 1, 0]
+            await latest.reached("replicated", WAIT_S)
+            events = collect(panel, state)
+            panel.read(state, site="oslo", contract="latest")
+            await eventually(lambda: values(events)[-1:] == [last])
+        assert sent("delivered")[state.text] <= 1
 
 
 @pytest.mark.slow
@@ -260,9 +303,11 @@ async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, 
                 await shared.reached("replicated", WAIT_S)
                 running.kill()
                 await running.communicate()
+                assert sites.status(folder_of(bergen, oslo))["state"] == "stopped"
                 await store(edge, shared, [2])
                 running = await command(bergen, "run", "oslo")
                 assert values(await arrivals(bergen, 2)) == [1, 2]
+                assert sites.status(folder_of(bergen, oslo))["state"] != "stopped"
             finally:
                 running.terminate()
             for process in (running, await command(bergen, "ls")):

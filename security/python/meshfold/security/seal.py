@@ -30,7 +30,7 @@ from meshfold.security.key_tree import wrap_suite
 from meshfold.security.keyring import Keyring
 from meshfold.security.keys import NodeKeys
 
-__all__ = ("EventFrame", "Sealer", "box_info", "section_aad", "signed_bytes", "subkey")
+__all__ = ("TAG_BYTES", "EventFrame", "Sealer", "box_info", "section_aad", "signed_bytes", "subkey")
 
 SIG_DOMAIN: Final = b"MF1 sig"
 TAG_BYTES: Final = 16

@@ -191,7 +191,7 @@ def grant(
     invitation: Annotated[str, typer.Argument(help="as `link invite` or `link join` printed it")],
     route: Routes = None,
     accept: Annotated[
-        list[str] | None, typer.Option("--accept", help="forwarded routes that may enter: link-SITE/>")
+        list[str] | None, typer.Option("--accept", help="sites whose routes may enter: link-SITE/>")
     ] = None,
     blind: Blind = False,
 ) -> None:
@@ -311,6 +311,8 @@ def _status_lines(document: dict[str, Any]) -> list[str]:
             + (f"; {row['refused']}" if row["refused"] else "")
             for row in link["routes"]
         ]
+        if link["sender_behind"]:
+            lines.append(f"  {link['site']} reports a backlog that does not arrive in time")
         lines += [f"  refused messages ({reason}): {count:,}" for reason, count in link["rejected"].items()]
         lines += [f"  {subject}: {problem}" for subject, problem in link["problems"].items()]
     return lines or ["no links; `meshfold link invite` creates one"]

@@ -19,7 +19,8 @@ from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
 from meshfold.security import Header
 from meshfold.security.codec import Reader
-from meshfold.security.frame import HEADER_BYTES
+from meshfold.security.frame import HEADER_BYTES, Flags
+from meshfold.security.seal import TAG_BYTES
 
 __all__ = (
     "ENTRY_BYTES_MAX",
@@ -32,6 +33,7 @@ __all__ = (
     "Sections",
     "events_in",
     "fill_entries",
+    "is_for_reader",
     "pack",
     "ticket_for",
     "unpack",
@@ -161,6 +163,13 @@ def events_in(frames: Iterable[bytes]) -> int:
     return sum(
         one.n_events for one in headers if one.kind is FrameKind.EVENT and one.schema_id != SNAPSHOT_SCHEMA
     )
+
+
+def is_for_reader(header: Header, *, payloads: bool) -> bool:
+    """Whether a reader of payloads, or one of metadata, takes a frame. A large batch is stored as chunks, and once more without its payload."""
+    if payloads:
+        return header.payload_len > (TAG_BYTES if header.flags & Flags.ENC else 0)
+    return header.kind is not FrameKind.CHUNK
 
 
 @lru_cache(TICKETS_CACHED)

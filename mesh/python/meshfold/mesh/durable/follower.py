@@ -15,7 +15,7 @@ from meshfold.core import Route
 from meshfold.core.errors import DecodeError, FrameRejected, GrantDenied, KeyMissing, SchemaMismatch
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.schema import rewrite_payloads
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, unpack
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, is_for_reader, unpack
 from meshfold.mesh.durable.entry_reader import Delivery, EntryReader
 from meshfold.mesh.durable.position import TIMES, Position
 from meshfold.mesh.durable.proofs import Proofs
@@ -245,8 +245,7 @@ class Follower:
 
     async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> StoredBatch | None:
         header, payloads = Header.parse(frame), self._actions[route.address] is not Action.META_READ
-        # A large batch is stored as chunks, and once more without its payload.
-        if not header.payload_len if payloads else header.kind is FrameKind.CHUNK:
+        if not is_for_reader(header, payloads=payloads):
             return None
         sender = await self._proofs.writer(route.addr, header.sender_tag, entry)
         opened = await self._open(route, header, frame, sender, payloads)

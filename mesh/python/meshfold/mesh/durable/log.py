@@ -315,12 +315,14 @@ class DurableLog:
         incarnation: bytes,
         seq: int,
         level: Literal["stored", "replicated"],
+        snapshot: int = 0,
     ) -> None:
         """Tell a producer that its events up to a number have reached a level. Nothing happens if it is not a node.
 
+        :param snapshot: see `Acknowledge`
         :raises TransportTimeout: if it does not answer
         """
         identity = self._runtime.directory.lookup(producer)
         if identity is not None:
-            query = to_document(Acknowledge(route.address, incarnation, seq, level))
+            query = to_document(Acknowledge(route.address, incarnation, seq, level, snapshot))
             await self._requester.ask(identity, "durable_acknowledge", query, ASK_S)

@@ -186,6 +186,8 @@ class Acknowledge(msgspec.Struct, frozen=True):
     incarnation: _Tag
     seq: _Number
     level: Literal["stored", "replicated"]
+    #: the timestamp of a snapshot, if `seq` counts its parts instead. A link cannot see which events they replace
+    snapshot: int = 0
 
 
 class FetchChunk(msgspec.Struct, frozen=True):

@@ -89,6 +89,7 @@ class DurableShare(Bridge):
         #: the last event that was sealed, and the last ones that readers have acknowledged
         self._sealed_seq = 0
         self._acknowledged = {"stored": 0, "replicated": 0}
+        self._snapshots: Snapshots | None = None
         self._too_large = 0
         #: lost events that `reached` has reported
         self._reported = 0
@@ -116,7 +117,7 @@ class DurableShare(Bridge):
         self._committer.wake()
         work = [self.writer.run(self._each_round)]
         if self.options.contract == "latest":
-            snapshots = Snapshots(
+            snapshots = self._snapshots = Snapshots(
                 self._runtime, self._log, self.route, self.outbox, self._envelope, self.writer.add
             )
             work.append(self._compact(snapshots))
@@ -192,8 +193,10 @@ class DurableShare(Bridge):
             self._committer.wake()
         return True
 
-    def acknowledged(self, level: str, seq: int) -> None:
-        """Note that a reader or a link has the events up to a number."""
+    def acknowledged(self, level: str, seq: int, snapshot: int = 0) -> None:
+        """Note that a reader or a link has the events up to a number, or so many parts of a snapshot."""
+        if snapshot:
+            seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
         for one in {level, "stored"}:
             self._acknowledged[one] = max(self._acknowledged[one], min(seq, self._sealed_seq))
         self.outbox.notify()

@@ -160,14 +160,13 @@ class DurableRoutes:
 
     async def _acknowledge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         query = from_document(args, Acknowledge)
-        # A reader of metadata does not have the events.
+        # A reader of metadata does not have the events, and only a link knows what another site has.
         book, address = self._runtime.book, Address.parse(query.route)
-        allowed = (
-            carries(book.grants_of(sender.tag), address.text)
-            or book.decide(sender.tag, Action.PAYLOAD_OPEN, address).allowed
+        allowed = carries(book.grants_of(sender.tag), address.text) or (
+            query.level == "stored" and book.decide(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
         if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
-            self._shares[query.route].acknowledged(query.level, query.seq)
+            self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
         return {}
 
     async def close(self) -> None:

@@ -81,6 +81,12 @@ class Snapshots:
         #: size and key epochs of the last snapshot
         self._size_bytes = 0
         self._epochs: tuple[int, ...] = ()
+        #: its timestamp and number of parts, and the last event of this incarnation in it
+        self._last = (0, 0), 0
+
+    def replaced(self, stamp: int, parts: int) -> int:
+        """Return the last event of this incarnation in the last snapshot, if these are all its parts; else 0."""
+        return self._last[1] if self._last[0] == (stamp, parts) else 0
 
     async def write_if_due(self) -> None:
         """Write a snapshot. When a checkpoint confirms it, remove what it replaces from the store and the outbox.
@@ -101,7 +107,10 @@ class Snapshots:
         async with self._log.follow([self._route]) as follower:
             values = await load_values(runtime, self._log, follower)
         if follower.entry_seq:
-            self._size_bytes = await self._queue(values.snapshot(), values.token)
+            own = follower.position.sources.get(
+                self._route.addr.tag + runtime.graph.producer + runtime.graph.incarnation
+            )
+            self._size_bytes = await self._queue(values.snapshot(), values.token, own.last if own else 0)
             await self._confirmed()
             if not await self._log.trim(self._route, follower.entry_seq + 1, declared.generation):
                 return
@@ -113,7 +122,7 @@ class Snapshots:
         await self._outbox.until(lambda: min(self._outbox.confirmed, self._outbox.written) >= last)
         return last
 
-    async def _queue(self, parts: list[Sections], token: int) -> int:
+    async def _queue(self, parts: list[Sections], token: int, last_seq: int = 0) -> int:
         """Seal and queue the parts of a snapshot. Return their size."""
         while (stamp := self._log.stamp(self._route)) is None:  # noqa: ASYNC110 - until the keys are here
             await asyncio.sleep(RETRY_S)
@@ -132,6 +141,7 @@ class Snapshots:
                 limit_bytes=limit,
                 item=self._route.text,
             )
+        self._last = (stamp, len(parts)), last_seq
         for frames in sealed:
             self._add(frames)
         return size_bytes

@@ -39,33 +39,46 @@ class GrantedSight:
         self._sender = sender
         self._own = runtime.is_ours(sender)
 
+    def _needed(self, action: Action, address: Address) -> list[Address]:
+        """The routes on which the sender needs the action. Events of another site are granted by their mirror."""
+        if self._own:
+            return []
+        mirrors = self._runtime.mirrors.get(address.text, ())
+        # The end of a link asks for the site that this metadata came from.
+        theirs = self._sender.name if action is Action.META_READ else None
+        return [address, *(one for one in mirrors if one.owner != theirs)]
+
     def sees(self, action: Action, address: Address) -> bool:
         """Whether a grant of the sender allows it now."""
-        return self._own or self._book.decide(self._sender.tag, action, address).allowed
+        return all(
+            self._book.decide(self._sender.tag, action, one).allowed for one in self._needed(action, address)
+        )
 
     def require(self, action: Action, r: Route[Any]) -> None:
         """Return if a grant of the sender allows the action on a route.
 
         :raises GrantDenied: if none does
         """
-        decision = self._book.decide(self._sender.tag, action, r.addr)
-        if not self._own and not decision.allowed:
-            raise self._denied(action, r.text, decision.because)
+        self.require_address(action, r.addr)
+
+    def require_address(self, action: Action, address: Address) -> None:
+        """As `require`."""
+        for one in self._needed(action, address):
+            if not (decision := self._book.decide(self._sender.tag, action, one)).allowed:
+                raise self._denied(action, one.short, decision.because)
 
     def opens(self, event: Event[Any]) -> bool:
         """Whether a grant of the sender opens an event. The event is taken off the budget of the grant.
 
         :raises FrameRejected: with reason `limit` if the budget is spent
         """
-        if self._own:
-            return True
-        address = event.route.addr
-        since_ms = self._book.opens_since(self._sender.tag, Action.PAYLOAD_OPEN, address)
-        if event.ingest_time < since_ms * 1_000_000:
-            return False
-        decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
-        size_bytes, now_ns = len(event.payload or b""), self._runtime.clock.mono_ns()
-        self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+        for address in self._needed(Action.PAYLOAD_OPEN, event.route.addr):
+            since_ms = self._book.opens_since(self._sender.tag, Action.PAYLOAD_OPEN, address)
+            if event.ingest_time < since_ms * 1_000_000:
+                return False
+            decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
+            size_bytes, now_ns = len(event.payload or b""), self._runtime.clock.mono_ns()
+            self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         return True
 
     def require_any(self, action: Action) -> None:

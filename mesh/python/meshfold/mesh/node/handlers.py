@@ -21,6 +21,7 @@ from meshfold.mesh.flow_totals import totals_of
 from meshfold.mesh.lineage import DEPTH_MAX, LineageWalk, filter_causes
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.graph_queries import GrantedSight
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.producers import Producers
@@ -84,14 +85,16 @@ class NodeHandlers:
         """How far this node has read what the sender has stored on a route, and whether it finds nothing more."""
         bridge = self._bridges.stored.get(str(args.get("route")))
         with contextlib.suppress(ValueError):
-            if bridge is not None and self._may(sender, Action.OWN, bridge.route.addr):
+            if (
+                bridge is not None
+                and self._runtime.book.decide(sender.tag, Action.OWN, bridge.route.addr).allowed
+            ):
                 seq = bridge.last_seq(sender.tag, bytes.fromhex(str(args.get("incarnation"))))
                 return {"seq": seq, "idle": bridge.counters["caught_up"]}
         return {"seq": None, "idle": False}
 
     def _may(self, sender: Identity, action: Action, address: Address) -> bool:
-        runtime = self._runtime
-        return runtime.is_ours(sender) or runtime.book.decide(sender.tag, action, address).allowed
+        return GrantedSight(self._runtime, sender).sees(action, address)
 
     def _may_read(self, sender: Identity) -> Callable[[str], bool]:
         """A check whether the sender may read the metadata of a route. There is none to read of an event without a route."""
@@ -245,26 +248,11 @@ class NodeHandlers:
 
     async def latest(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `latest`: the latest event of a route, if the sender may open its payload."""
-        runtime, address = self._runtime, Address.parse(str(args.get("route", "")))
+        sight, address = GrantedSight(self._runtime, sender), Address.parse(str(args.get("route", "")))
         # The grant is checked first: who may not read a route does not learn whether it is here.
-        if not self._may(sender, Action.PAYLOAD_OPEN, address):
-            raise GrantDenied(
-                f"{sender.name} may not open {address.short}",
-                fix=f"issue: meshfold grant issue {sender.name} {address.short} --action PAYLOAD_OPEN",
-                principal=sender.name,
-                action="PAYLOAD_OPEN",
-                route=address.short,
-            )
+        sight.require_address(Action.PAYLOAD_OPEN, address)
         event = self._newest(address)
-        since_ms = runtime.book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
-        if event is not None and event.ingest_time < since_ms * 1_000_000:
-            event = None
-        if event is not None and not runtime.is_ours(sender):
-            # The node that serves the payload takes it off the budget of the sender's grant.
-            decision = runtime.book.decide(sender.tag, Action.PAYLOAD_OPEN, address)
-            size_bytes, now_ns = len(event.payload or b""), runtime.clock.mono_ns()
-            runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
-        return {"event": event_document(event) if event is not None else None}
+        return {"event": event_document(event) if event is not None and sight.opens(event) else None}
 
     def _newest(self, address: Address) -> Event[Any] | None:
         graphs = self._failover.graphs()

@@ -310,6 +310,7 @@ class Node:
             from meshfold.mesh.sites.reader import SiteSource
 
             source = SiteSource(session, r, site)
+            source.restrict_queries()
         return session.durable.read(r, options, source)
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from meshfold.core import Graph, Route, SystemClock
+from meshfold.core import Address, Graph, Route, SystemClock
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.clocks import HybridClock
@@ -101,6 +101,8 @@ class Runtime:
     wrap_record: bytes = b""
     #: set while the login at the broker has the rights of our grants
     login_current: asyncio.Event = field(default_factory=asyncio.Event)
+    #: by address: the mirrors from which events of other sites have entered that route of the graph
+    mirrors: dict[str, tuple[Address, ...]] = field(default_factory=dict[str, tuple[Address, ...]])
 
     @property
     def policy_epoch(self) -> int:

@@ -16,10 +16,12 @@ from meshfold.mesh.sites.messages import (
     Data,
     Message,
     Offer,
+    Packet,
     Ping,
     Receipt,
     Signed,
     decode,
+    decode_packet,
     encode,
 )
 from meshfold.mesh.sites.names import METADATA
@@ -73,6 +75,7 @@ class Endpoint:
         self._out: list[bytes] = []
         self._greeted_ms: deque[int] = deque(maxlen=GREETINGS_MAX)
         self._prune_ms = 0
+        self._behind = False
         #: queries and answers that have arrived
         self.queries: deque[Ask | Answer] = deque(maxlen=QUERIES_MAX)
         self._begin()
@@ -91,10 +94,12 @@ class Endpoint:
             if message.startswith(HELLO):
                 self._greet(message, now)
                 return
-            self._take(decode(self._tunnel.open(message)), now)
+            packet = decode_packet(self._tunnel.open(message))
+            self._take(packet.message, now)
         except FrameRejected as error:
             self._totals.reject(error.reason)
             return
+        self._totals.sender_behind = packet.behind
         self._totals.received_bytes += len(message)
         self._totals.heard_ms, self._calls = now.wall_ms, 0
         self._call_ms = now.mono_ms + PING_INTERVALS * self._rules.interval_ms
@@ -164,6 +169,8 @@ class Endpoint:
             self._prune_ms = now.mono_ms + rules.interval_ms
             for lane in self._journal.lanes:
                 self._journal.prune(lane, now.wall_ms - int(rules.keep_s * 1000), rules.keep_bytes)
+            lags_ms = (self._journal.lag_ms(one.lane, now.wall_ms) for one in self._allowed_senders())
+            self._behind = max(lags_ms, default=0) > SILENT_INTERVALS * rules.interval_ms
         if not online:
             self._journal.commit()
             return []
@@ -179,7 +186,7 @@ class Endpoint:
             senders = self._allowed_senders()
             self._send_parcels(senders)
             for sender in senders:
-                self._sign(sender.offer(now.mono_ms, rules.interval_ms))
+                self._sign(sender.offer(now.wall_ms, now.mono_ms, rules.interval_ms))
         self._journal.commit()
         out, self._out = self._out, []
         return out
@@ -226,7 +233,7 @@ class Endpoint:
             self._send(Signed(self._tunnel.sign(encode(checkpoint))))
 
     def _send(self, message: Message) -> int:
-        return self._emit(self._tunnel.seal(encode(message)))
+        return self._emit(self._tunnel.seal(encode(Packet(message, self._behind))))
 
     def _emit(self, message: bytes) -> int:
         self._out.append(message)

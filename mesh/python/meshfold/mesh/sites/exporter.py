@@ -3,26 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from itertools import groupby
 from typing import Any, Final
 
 from meshfold.core import Route
+from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.durable.entry import fill_entries, pack, unpack
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, pack, unpack
+from meshfold.mesh.sites.chunk_runs import fill_parcels
 from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.folder import Settings
 from meshfold.mesh.sites.journal import Journal, Lane
-from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, Parcel, events_of
+from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
 from meshfold.mesh.sites.mirror import split_frame
 from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.parts import Parts
+from meshfold.mesh.sites.rules import covered
 from meshfold.security import Header
+from meshfold.security.voucher import Voucher
 
 __all__ = ("Exporter",)
 
 #: Attempts to tell a producer that its events have arrived.
 ACKNOWLEDGE_ATTEMPTS: Final = 5
+#: Intervals of lag beyond which a `latest` route that is sent newest first waits in the store.
+STALE_INTERVALS: Final = 10
 
 
 class Exporter:
@@ -34,16 +41,26 @@ class Exporter:
         self._parts, self._log, self._journal = parts, parts.durable.log, journal
         self._lane, self._route, self._settings, self._rules = lane, route, settings, settings.rules
 
+    def _waits_in_store(self) -> bool:
+        """Whether new values are left in the store, where snapshots replace them by newer ones."""
+        lane, rules = self._lane, self._rules
+        if not (lane.latest and covered(rules.newest_first, self._route.address)):
+            return False
+        lag_ms = self._journal.lag_ms(lane, self._parts.runtime.clock.now_ms())
+        return lag_ms > STALE_INTERVALS * rules.interval_ms
+
     async def fill(self, working: Callable[[], None]) -> None:
-        """Add frames to the lane until cancelled. It waits while the lane is full. Raises as `Collector.collect`.
+        """Add frames to the lane until cancelled, or until they should wait in the store. Raises as `Collector.collect`.
 
         :param working: is called after each step
         """
         lane, rules, settings = self._lane, self._rules, self._settings
         assert settings.theirs is not None
         peer = settings.their_voters, settings.theirs.fingerprint
+        if self._waits_in_store():
+            return
         async with Collector(self._parts, self._route, lane.place, *peer) as collector:
-            while True:
+            while not (collector.caught_up and self._waits_in_store()):
                 if (
                     lane.head.size_bytes - max(lane.floor.size_bytes, lane.theirs.size_bytes)
                     >= rules.keep_bytes
@@ -64,13 +81,13 @@ class Exporter:
             frames = [
                 split_frame(frame)[0] for frame in frames if Header.parse(frame).kind is FrameKind.EVENT
             ]
-        for group in fill_entries(frames):
+        for group in fill_parcels(frames):
             headers = [Header.parse(frame) for frame in group]
-            lane.chunked |= any(header.kind is FrameKind.CHUNK for header in headers)
             events = sum(events_of(header, payloads=payloads) for header in headers)
             self._journal.append(
                 lane, Parcel(events, voucher, pack(group)), self._parts.runtime.clock.now_ms()
             )
+            self._journal.end_run(lane, lane.open_run.add(headers))
 
     async def acknowledge(self) -> None:
         """Tell producers which of their events the other site has signed for, until cancelled."""
@@ -79,16 +96,33 @@ class Exporter:
             await asyncio.sleep(self._rules.interval_s / 4)
             first = max(lane.done, lane.floor.parcels)
             last = min(lane.theirs.parcels, first + IN_FLIGHT_MAX)
-            newest: dict[tuple[bytes, bytes], int] = {}
-            for number in range(first + 1, last + 1):
-                for header in filter(
-                    events_of, map(Header.parse, unpack(self._journal.parcel(lane, number).frames))
-                ):
-                    newest[header.sender_tag, header.incarnation] = header.first_seq + header.n_events - 1
             calls = (
-                self._log.acknowledge(self._route, *ids, seq, "replicated") for ids, seq in newest.items()
+                self._log.acknowledge(
+                    self._route,
+                    one.sender_tag,
+                    one.incarnation,
+                    one.first_seq + one.n_events - 1,
+                    "replicated",
+                    one.hlc if one.schema_id == SNAPSHOT_SCHEMA else 0,
+                )
+                for one in self._newest(range(first + 1, last + 1))
             )
             failed = any(await asyncio.gather(*calls, return_exceptions=True))
             attempts = (attempts + 1) % ACKNOWLEDGE_ATTEMPTS if failed else 0
             if not attempts:
                 lane.done = max(lane.done, last)
+
+    def _newest(self, numbers: range) -> list[Header]:
+        """Return the last batch and the last part of a snapshot of each incarnation in these parcels."""
+        newest, directory = dict[tuple[bytes, bytes, bool], Header](), self._parts.runtime.directory
+        for number in numbers:
+            parcel = self._journal.parcel(self._lane, number)
+            with contextlib.suppress(FrameRejected):
+                for header in filter(ends_batch, map(Header.parse, unpack(parcel.frames))):
+                    # After a restart, the receipt may come before the voters have named the producer.
+                    if directory.lookup(header.sender_tag) is None:
+                        directory.admit(Voucher.check(parcel.voucher).producer.raw)
+                    newest[header.sender_tag, header.incarnation, header.schema_id == SNAPSHOT_SCHEMA] = (
+                        header
+                    )
+        return list(newest.values())

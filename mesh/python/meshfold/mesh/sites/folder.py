@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import os
+from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
@@ -70,6 +74,29 @@ class LinkFolder:
     def lock(self) -> FolderLock:
         """Return the lock of whoever changes the folder."""
         return FolderLock(self.path, f"link to {self.site}", fix="stop it first")
+
+    @contextlib.contextmanager
+    def _flock(self, operation: int) -> Generator[None]:
+        number = os.open(self.path, os.O_RDONLY)
+        try:
+            fcntl.flock(number, operation)
+            yield
+        finally:
+            # A forked child may still have it open.
+            fcntl.flock(number, fcntl.LOCK_UN)
+            os.close(number)
+
+    @contextlib.contextmanager
+    def running(self) -> Generator[None]:
+        """Hold `lock`, and a second one that `is_running` can try without keeping an end from starting."""
+        with self.lock(), self._flock(fcntl.LOCK_EX):
+            yield
+
+    def is_running(self) -> bool:
+        """Return whether a process runs this end."""
+        with contextlib.suppress(BlockingIOError), self._flock(fcntl.LOCK_SH | fcntl.LOCK_NB):
+            return False
+        return True
 
     def read(self) -> Settings:
         """Return the settings.

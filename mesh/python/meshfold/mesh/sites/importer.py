@@ -86,8 +86,8 @@ class Importer:
         while True:
             declared = await self._log.declare(self.mirror, "at_least_once", retention)
             generation = declared.generation
-            if lane.place != generation.encode():
-                self._journal.totals.refills += bool(lane.place)
+            if lane.place not in (b"", generation.encode()):
+                self._journal.totals.refills += 1
                 self._journal.store_again(lane)
             lane.place, self._declared = generation.encode(), True
             await self._store(declared, working)

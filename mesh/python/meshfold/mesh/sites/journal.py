@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
 from meshfold.mesh.durable.position import Seen
+from meshfold.mesh.sites.chunk_runs import RUN_MAX, OpenRun
 from meshfold.mesh.sites.messages import Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
 
@@ -29,6 +30,7 @@ CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
 CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
 CREATE TABLE IF NOT EXISTS overtaking (lane INT, number INT, stored INT, PRIMARY KEY (lane, number));
 CREATE INDEX IF NOT EXISTS unstored ON overtaking (lane, stored);
+CREATE TABLE IF NOT EXISTS runs (lane INT, low INT, high INT, PRIMARY KEY (lane, high));
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
 
@@ -51,18 +53,18 @@ class Lane(msgspec.Struct):
     latest: bool
     floor: Mark = Mark()
     head: Mark = Mark()
-    #: the last signed checkpoint of the other end, its head, and when it came
+    #: the last signed checkpoint of the other end, its head, when it came, and the lag in an offer
     statement: bytes = b""
     theirs: Mark = Mark()
     stated_ms: int = 0
+    stated_lag_ms: int = 0
     #: the numbers that were ever sent
     sent: Seen = msgspec.field(default_factory=Seen)
     #: parcels that reached the receiver ahead of missing ones. They have no mark yet
     early: Seen = msgspec.field(default_factory=Seen)
     early_events: int = 0
     early_bytes: int = 0
-    #: whether it has had an event in chunks, which must stay in order
-    chunked: bool = False
+    open_run: OpenRun = msgspec.field(default_factory=OpenRun)
     #: events in gaps, and the last gaps
     missed: int = 0
     gaps: list[Gap] = []
@@ -96,6 +98,8 @@ class Totals(msgspec.Struct):
     spent_bytes: int = 0
     their_budget: Budget | None = None
     heard_ms: int = 0
+    #: whether the other end said last that one of its lanes lags
+    sender_behind: bool = False
     problems: dict[str, str] = {}
 
     def reject(self, reason: str) -> None:
@@ -158,16 +162,40 @@ class Journal:
             return mark != self.entry(lane, mark.parcels)[0]
         return mark.parcels == lane.floor.parcels and mark != lane.floor
 
-    def hold(self, lane: Lane, number: int, parcel: Parcel, at_ms: int, *, overtakes: bool) -> None:
-        """Add a parcel that has arrived, as an early one.
+    def lag_ms(self, lane: Lane, now_ms: int) -> int:
+        """Return how long the oldest parcel has waited: for a receipt, or on its way into this mesh's store."""
+        oldest = (max(lane.theirs.parcels, lane.floor.parcels) if lane.outgoing else lane.done) + 1
+        since_ms = self.entry(lane, oldest)[1] if oldest <= lane.head.parcels else now_ms
+        if not lane.outgoing and lane.head.parcels < lane.theirs.parcels:
+            since_ms = min(since_ms, lane.stated_ms - lane.stated_lag_ms)
+        return max(0, now_ms - since_ms)
 
-        :param overtakes: whether it is stored in the mesh before the missing ones
-        """
+    def end_run(self, lane: Lane, length: int) -> None:
+        """Note that so many parcels up to the head are one run."""
+        if length > 1:
+            last = lane.head.parcels
+            self._db.execute("INSERT INTO runs VALUES (?, ?, ?)", (lane.key, last - length + 1, last))
+
+    def run_of(self, lane: Lane, number: int) -> tuple[int, int] | None:
+        """Return the first and the last number of an outgoing parcel's run; None while that is open."""
+        if number > lane.head.parcels - lane.open_run.parcels:
+            return None
+        query = "SELECT low, high FROM runs WHERE lane = ? AND high >= ? ORDER BY high LIMIT 1"
+        run: tuple[int, int] | None = self._db.execute(query, (lane.key, number)).fetchone()
+        return run if run is not None and run[0] <= number else (number, number)
+
+    def overtake(self, lane: Lane, first: int, last: int) -> None:
+        """Let a run be stored in the mesh before earlier parcels, if all of it has arrived."""
+        arrived = last <= lane.head.parcels or lane.early.leading(first, last) > last - first
+        if arrived and last - first < RUN_MAX:
+            rows = ((lane.key, number) for number in range(max(first, lane.done + 1), last + 1))
+            self._db.executemany("INSERT OR IGNORE INTO overtaking VALUES (?, ?, 0)", rows)
+
+    def hold(self, lane: Lane, number: int, parcel: Parcel, at_ms: int) -> None:
+        """Add a parcel that has arrived, as an early one."""
         self._db.execute(
             "INSERT INTO parcels VALUES (?, ?, ?, NULL, ?)", (lane.key, number, at_ms, encode(parcel))
         )
-        if overtakes:
-            self._db.execute("INSERT INTO overtaking VALUES (?, ?, 0)", (lane.key, number))
         lane.early.add(number, number)
         lane.early_events += parcel.events
         lane.early_bytes += parcel.size_bytes
@@ -205,8 +233,11 @@ class Journal:
         lane.done += number == lane.done + 1 <= lane.head.parcels
 
     def store_again(self, lane: Lane) -> None:
-        """Note that the mesh's store has none of the parcels."""
-        self._db.execute("DELETE FROM overtaking WHERE lane = ?", (lane.key,))
+        """Note that the mesh's store has none of the parcels. Only the early ones still overtake."""
+        self._db.execute(
+            "DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, lane.head.parcels)
+        )
+        self._db.execute("UPDATE overtaking SET stored = 0 WHERE lane = ?", (lane.key,))
         lane.done, lane.entries = lane.floor.parcels, []
 
     def restart(self, lane: Lane, lane_id: bytes, floor: Mark) -> int:
@@ -222,6 +253,7 @@ class Journal:
     def _remove(self, lane: Lane, last: int) -> None:
         self._db.execute("DELETE FROM parcels WHERE lane = ? AND number <= ?", (lane.key, last))
         self._db.execute("DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, last))
+        self._db.execute("DELETE FROM runs WHERE lane = ? AND high <= ?", (lane.key, last))
 
     def rechain(self, lane: Lane) -> None:
         """Compute the marks anew from the parcels. Otherwise the ends could never agree about a damaged one."""

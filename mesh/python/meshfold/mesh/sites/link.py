@@ -14,9 +14,18 @@ from typing import Any, Final, Literal
 import msgspec
 from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, TooLarge, WiringError
+from meshfold.core.errors import (
+    ConfigError,
+    FrameRejected,
+    GrantDenied,
+    MeshfoldError,
+    TooLarge,
+    TransportClosed,
+    WiringError,
+)
 from meshfold.core.model.registry import Action
-from meshfold.core.ports import Message
+from meshfold.core.ports import Message, TransportEvent
+from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX
 from meshfold.mesh.durable.messages import CHECKED_MAX, Check, Checked, from_document, to_document
 from meshfold.mesh.durable.proofs import ASK_S
 from meshfold.mesh.enrolment.link_grants import carried, carries, is_mirror, selects
@@ -49,6 +58,9 @@ MEET_S: Final = 0.2
 STEP_S: Final = 0.01
 #: Bytes that wait for the endpoint, each message counted with 1 KiB more. What is dropped beyond that is repaired.
 INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES
+#: The largest message has a full entry and a voucher.
+MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + 8192
+SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
 
 _log = logging.getLogger("meshfold.mesh")
 
@@ -87,7 +99,7 @@ async def run_link(
             f"the link to {site} was made with other keys", fix=f"run it as {folder.node}", item=site
         )
     check_urls(url := relay or (f"nats://{listen}" if listen else settings.relay))
-    with folder.lock(), open_journal(folder.journal) as journal:
+    with folder.running(), open_journal(folder.journal) as journal:
         try:
             async with asyncio.TaskGroup() as tasks:
                 link = _Link(node, folder, settings, journal, tasks)
@@ -133,6 +145,8 @@ class _Link:
         ends = "ba" if settings.invited_until_ms is None else "ab"
         self._ours, self._theirs = (f"mflink.{tunnel.id.hex()}.{end}" for end in ends)
         self._transport: NatsTransport | None = None
+        #: when the relay last refused a subject
+        self._denied_ms = 0
         self._inbox: deque[bytes] = deque()
         self._inbox_bytes = 0
         self._wake = asyncio.Event()
@@ -242,14 +256,13 @@ class _Link:
         online = transport is not None and transport.connected and not transport.congested
         for message in self._endpoint.poll(now, online=online):
             assert transport is not None
-            try:
+            with contextlib.suppress(TooLarge):  # `_relay_problem` reports it.
                 transport.send(self._theirs, message)
-            except TooLarge:
-                self._note("message size", "the relay refuses large messages; set its max_payload to 1MB")
         self._import()
 
     async def _connect(self, url: str, login: Login | None, working: Callable[[], None]) -> None:
         transport = NatsTransport(url, name="link", login=login, inbox_prefix=f"{self._ours}.inbox")
+        transport.on_event(self._on_relay_event)
         try:
             await transport.connect()
             await transport.subscribe(self._ours, self._on_message)
@@ -257,10 +270,28 @@ class _Link:
             working()
             while True:
                 await asyncio.sleep(RETRY_S)
-                self._note("relay", "" if transport.connected else "the connection is lost")
+                self._note("relay", self._relay_problem(transport))
+        except GrantDenied:
+            self._note("relay", SUBJECTS_DENIED)
+        except TransportClosed as error:
+            fix = "name a valid one with --relay-creds" if error.fields.get("login") else "does it run?"
+            self._note("relay", f"{error.what}; {fix}")
         finally:
             self._transport = None
             await transport.close()
+
+    def _on_relay_event(self, event: TransportEvent) -> None:
+        if event.kind in ("permission", "connected"):
+            self._denied_ms = self._runtime.clock.now_ms() if event.kind == "permission" else 0
+
+    def _relay_problem(self, transport: NatsTransport) -> str:
+        if not transport.connected:
+            return "the connection is lost"
+        if self._denied_ms > self._journal.totals.heard_ms:
+            return SUBJECTS_DENIED
+        if transport.max_payload_bytes < MESSAGE_BYTES_MAX:
+            return "it refuses large messages; set its max_payload to 1MB"
+        return ""
 
     def _on_message(self, message: Message) -> None:
         self._inbox_bytes += len(message.data) + 1024

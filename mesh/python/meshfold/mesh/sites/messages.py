@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, is_for_reader
 from meshfold.mesh.lineage import DEPTH_MAX
 from meshfold.mesh.sites.rules import Budget
 from meshfold.security.frame import Flags, Header
@@ -26,12 +26,15 @@ __all__ = (
     "Mark",
     "Message",
     "Offer",
+    "Packet",
     "Parcel",
     "Ping",
     "Receipt",
     "Signed",
     "decode",
+    "decode_packet",
     "encode",
+    "ends_batch",
     "events_of",
     "short_voucher",
 )
@@ -45,7 +48,10 @@ RANGES_MAX: Final = 200
 #: Vouchers of a lane that a sender refers to by their hash. A receiver remembers twice as many.
 VOUCHERS_MAX: Final = 32
 ANSWER_BYTES_MAX: Final = 256 * 1024
+#: A parcel counts as at least so large, so that the other site cannot fill the disk with tiny ones.
+PARCEL_BYTES_MIN: Final = 512
 
+T = TypeVar("T")
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 _LaneId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 _Text = Annotated[str, msgspec.Meta(max_length=512)]
@@ -63,7 +69,7 @@ class Parcel(msgspec.Struct, frozen=True, array_like=True):
     @property
     def size_bytes(self) -> int:
         """The space that it takes."""
-        return len(self.voucher) + len(self.frames)
+        return max(len(self.voucher) + len(self.frames), PARCEL_BYTES_MIN)
 
 
 def short_voucher(voucher: bytes) -> bytes:
@@ -71,10 +77,15 @@ def short_voucher(voucher: bytes) -> bytes:
     return hashlib.sha256(voucher).digest()[:8]
 
 
-def events_of(header: Header, *, payloads: bool = True) -> int:
-    """Return how many events end in a frame. A large batch is stored as chunks, and once more without its payload."""
+def ends_batch(header: Header, *, payloads: bool = True) -> bool:
+    """Return whether a batch ends in a frame."""
     ends = header.kind is FrameKind.EVENT or header.flags & Flags.LAST
-    counts = ends and header.schema_id != SNAPSHOT_SCHEMA and (header.payload_len or not payloads)
+    return bool(ends) and is_for_reader(header, payloads=payloads)
+
+
+def events_of(header: Header, *, payloads: bool = True) -> int:
+    """Return how many events end in a frame."""
+    counts = ends_batch(header, payloads=payloads) and header.schema_id != SNAPSHOT_SCHEMA
     return header.n_events if counts else 0
 
 
@@ -106,6 +117,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     latest: bool
     floor: Mark
     head: Mark
+    #: how long the oldest parcel without a receipt has waited
+    lag_ms: _Number = 0
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -138,8 +151,8 @@ class Data(msgspec.Struct, frozen=True, array_like=True, tag=3):
     lane: _LaneId
     number: _Number
     parcel: Parcel
-    #: whether readers may get it before earlier ones
-    overtakes: bool
+    #: if readers may get it before earlier ones: the first and the last number of its run
+    overtakes: tuple[_Number, _Number] | None
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -166,7 +179,18 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 Message = Offer | Receipt | Signed | Data | Ping | Ask | Answer
-_DECODER: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
+
+
+class Packet(NamedTuple):
+    """What the tunnel encrypts."""
+
+    message: Message
+    #: whether a lane of the sender lags. Every packet says so, because the relay can choose which ones arrive
+    behind: bool = False
+
+
+_MESSAGES: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
+_PACKETS: Final = msgspec.msgpack.Decoder(Packet)
 encode: Final = msgspec.msgpack.encode
 
 
@@ -175,7 +199,16 @@ def decode(data: bytes) -> Message:
 
     :raises FrameRejected: with reason `decode` if it is malformed
     """
+    return _decode(_MESSAGES, data)
+
+
+def decode_packet(data: bytes) -> Packet:
+    """Return a packet. Raises as `decode`."""
+    return _decode(_PACKETS, data)
+
+
+def _decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
     try:
-        return _DECODER.decode(data)
+        return decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise FrameRejected("decode", str(error)) from None

@@ -17,6 +17,7 @@ from meshfold.core import Address
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.durable.messages import from_document
+from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
 from meshfold.mesh.lineage import DEPTH_MAX, filter_causes, unknown_event
 from meshfold.mesh.rpc.answer_checks import check_form
 from meshfold.mesh.runtime.authorization import require_action
@@ -121,7 +122,9 @@ class SiteQueries:
     def _renamed(self, row: dict[str, Any], field: str) -> dict[str, Any]:
         """Return a row with the names that its route and its node have in this mesh."""
         route, node = mirror_of(Address.parse(row["route"]), self._site), row[field]
-        return row | {"route": route.text, field: node if "@" in node else f"{node}@{self._site}"}
+        # A node is shown at the site that its route is accepted from, whichever site the answer names.
+        origin = "@" + route.addr.owner.removeprefix(LINK_PREFIX)
+        return row | {"route": route.text, field: node.removesuffix(origin) + origin}
 
     def _may_read(self, sender: Identity, route: str) -> bool:
         book, address = self._runtime.book, Address.parse(route)

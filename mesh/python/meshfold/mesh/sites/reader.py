@@ -13,7 +13,7 @@ from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.mesh.durable import Follower, Position, StoredBatch
-from meshfold.mesh.durable.entry import Envelope
+from meshfold.mesh.durable.entry import Envelope, is_for_reader
 from meshfold.mesh.durable.entry_reader import Delivery
 from meshfold.mesh.durable.follower import TURN_FRAMES
 from meshfold.mesh.durable.messages import RouteState
@@ -44,6 +44,11 @@ class SiteSource:
         self.fingerprint = fingerprint if pinned else None
         self.mirror = mirror_of(route.addr, self.name)
         parts.runtime.require(Action.META_READ, self.mirror)
+
+    def restrict_queries(self) -> None:
+        """From now on, whoever asks this node about the route needs the grant on its mirror, too."""
+        mirrors, address = self.parts.runtime.mirrors, self.route.address
+        mirrors[address] = tuple({*mirrors.get(address, ()), self.mirror.addr})
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the original batches."""
@@ -102,7 +107,7 @@ class _SiteFollower(Follower):
         if mirrored.fingerprint and source.fingerprint not in (None, mirrored.fingerprint):
             raise WiringError(
                 f"{source.mirror.text} has events of the mesh {mirrored.fingerprint[:32]}, not {source.fingerprint}",
-                fix="compare the fingerprints that `meshfold link ls` shows at both sites",
+                fix="compare the fingerprints that `meshfold link ls` shows at both sites; `meshfold route purge` removes the events",
                 item="site",
             )
         voucher, anchor = self._vouchers.check(mirrored.voucher), self._parcels.position.anchor
@@ -110,7 +115,6 @@ class _SiteFollower(Follower):
             raise FrameRejected("cluster", "the voucher is from another mesh")
         if voucher.address.text != source.route.address:
             raise FrameRejected("route", "the voucher is about another route")
-        self._runtime.directory.note_foreign(voucher.producer, source.name)
         entry, self._payloads = (
             Delivery(anchor.seq, anchor.time_ns, "", b"", {}, 0),
             batch.payload is not None,
@@ -137,7 +141,7 @@ class _SiteFollower(Follower):
         self, entry: Delivery, voucher: Voucher, keys: dict[str, bytes], frame: bytes
     ) -> StoredBatch | None:
         header, route, payloads = Header.parse(frame), self._source.route, self._payloads
-        if not header.payload_len if payloads else header.kind is FrameKind.CHUNK:
+        if not is_for_reader(header, payloads=payloads):
             return None
         opened = self._runtime.opener.open_stored(
             route.addr,
@@ -148,6 +152,7 @@ class _SiteFollower(Follower):
             key_of=partial(voucher.key_of, keys),
             form="d" if payloads else "m",
         )
+        self._runtime.directory.note_foreign(voucher.producer, self._source.name)
         whole = self._reassemble(route, opened) if header.kind is FrameKind.CHUNK else opened
         if whole is None:
             return None

@@ -74,12 +74,14 @@ class Receiver:
         self._serials[route] = offer.serial
         jumps = lane.id != offer.lane or lane.head.parcels < floor.parcels
         lane.refused = refused or (_BEHIND if jumps and lane.done < lane.head.parcels else "")
-        if lane.refused:
-            return Receipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
-        if jumps:
+        if jumps and not lane.refused:
             self._jump(lane, offer, statement)
             journal.close_up(lane, wall_ms)
-        lane.theirs, lane.statement, lane.stated_ms = offer.head, statement, wall_ms
+        if lane.id == offer.lane:
+            lane.theirs, lane.statement = offer.head, statement
+            lane.stated_ms, lane.stated_lag_ms = wall_ms, offer.lag_ms
+        if lane.refused:
+            return Receipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         rules = self._rules
         early = tuple(lane.early.ranges), lane.early_events, lane.early_bytes > rules.keep_bytes
         return Receipt(lane.id, offer.serial, lane.head, lane.missed, *early, rules.rank(route), rules.budget)
@@ -101,8 +103,10 @@ class Receiver:
             return
         parcel = self._complete(lane, data.parcel)
         if parcel is not None and self._fits(lane, number):
-            journal.hold(lane, number, parcel, wall_ms, overtakes=data.overtakes)
+            journal.hold(lane, number, parcel, wall_ms)
             journal.close_up(lane, wall_ms)
+            if data.overtakes is not None:
+                journal.overtake(lane, *data.overtakes)
 
     def _fits(self, lane: Lane, number: int) -> bool:
         early = lane.early

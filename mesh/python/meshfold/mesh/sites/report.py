@@ -32,7 +32,8 @@ def status(folder: LinkFolder) -> dict[str, Any]:
     """
     settings = folder.read()
     with open_journal(folder.journal) as journal:
-        return describe(folder.site, settings, journal)
+        found = describe(folder.site, settings, journal)
+    return found if folder.is_running() else found | {"state": "stopped"}
 
 
 def describe(site: str, settings: Settings, journal: Journal) -> dict[str, Any]:
@@ -48,7 +49,8 @@ def describe(site: str, settings: Settings, journal: Journal) -> dict[str, Any]:
     elif totals.problems or any(row["refused"] for row in routes):
         state = "blocked"
     else:
-        state = "behind" if any(row["lag_s"] > limit_s for row in routes) else "current"
+        lags = totals.sender_behind or any(row["lag_s"] > limit_s for row in routes)
+        state = "behind" if lags else "current"
     return {
         "site": site,
         "invitation": settings.invitation,
@@ -80,13 +82,12 @@ def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> dict[str,
         goal, reached = lane.head, max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
     else:
         goal, reached = lane.theirs, lane.head
-    oldest = (reached.parcels if lane.outgoing else lane.done) + 1
     return _name(lane) | {
         "mirror": None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
         "delivered": max(0, reached.events + lane.early_events - _missed(lane)),
         "backlog": max(0, goal.events - reached.events - lane.early_events),
         "backlog_bytes": max(0, goal.size_bytes - reached.size_bytes),
-        "lag_s": max(0, now_ms - journal.entry(lane, oldest)[1]) / 1000 if oldest <= lane.head.parcels else 0,
+        "lag_s": journal.lag_ms(lane, now_ms) / 1000,
         "missed": _missed(lane),
         "skipped": lane.skipped,
         "refused": lane.refused,

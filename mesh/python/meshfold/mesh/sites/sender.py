@@ -54,9 +54,11 @@ class Sender:
         self._unoffered_bytes = 0
         #: the priority of this end, or else that of the other
         self.rank = self._own_rank = rules.rank(lane.route)
-        # The values of `latest` depend on their order.
+        # The values of `latest` depend on their order. The exporter skips replaced ones instead.
         self._newest_first = covered(rules.newest_first, address_of(lane.route)) and not lane.latest
         self._receiver_full = False
+        #: the parcels of the run that is being sent
+        self._run = range(0)
         #: the numbers that the receiver has or that are on their way, from 0
         self._passed = Seen()
         self._vouchers: deque[bytes] = deque(maxlen=VOUCHERS_MAX)
@@ -68,7 +70,7 @@ class Sender:
         """Bytes that were sent, and that no receipt covers."""
         return sum(flight.size_bytes for flight in self._flights.values())
 
-    def offer(self, mono_ms: int, interval_ms: int) -> Offer | None:
+    def offer(self, wall_ms: int, mono_ms: int, interval_ms: int) -> Offer | None:
         """Return a checkpoint if one is due. A lane that has delivered everything sends none."""
         lane = self.lane
         if self._open and lane.theirs == lane.head:
@@ -79,7 +81,8 @@ class Sender:
         if early and self._unoffered_bytes < WINDOW_BYTES // 4:
             return None
         self._serial, self._offered_ms, self._unoffered_bytes = self._serial + 1, mono_ms, 0
-        return Offer(lane.id, self._serial, lane.route, lane.latest, lane.floor, lane.head)
+        lag_ms = self._journal.lag_ms(lane, wall_ms)
+        return Offer(lane.id, self._serial, lane.route, lane.latest, lane.floor, lane.head, lag_ms)
 
     def take(self, receipt: Receipt, statement: bytes, wall_ms: int) -> None:
         """Take the answer to an offer."""
@@ -132,13 +135,11 @@ class Sender:
         lane = self.lane
         if self._open and min([self._passed.ranges[0][1] + 1, *self._lost[-1:]]) <= lane.floor.parcels:
             self.pause()
-        overtakes = self._newest_first and not lane.chunked
         if self._lost:
             number = self._lost.pop()
         elif self._open and room and len(self._flights) < IN_FLIGHT_MAX:
-            number = (
-                self._newest() if overtakes and not self._receiver_full else self._passed.ranges[0][1] + 1
-            )
+            newest = self._newest() if self._newest_first and not self._receiver_full else None
+            number = newest or self._passed.ranges[0][1] + 1
         else:
             return None
         if not lane.floor.parcels < number <= lane.head.parcels:
@@ -153,8 +154,20 @@ class Sender:
             parcel = Parcel(parcel.events, short, parcel.frames)
         self._flights[number] = _Flight(self._serial, len(parcel.frames))
         self._unoffered_bytes += len(parcel.frames)
+        overtakes = self._journal.run_of(lane, number) if self._newest_first else None
         return Data(lane.id, number, parcel, overtakes), repair
 
-    def _newest(self) -> int:
-        (first, last), head = self._passed.ranges[-1], self.lane.head.parcels
-        return head if last < head and len(self._passed.ranges) <= GAPS_MAX else first - 1
+    def _newest(self) -> int | None:
+        """Return the next parcel of the newest complete run that is not sent. A run that was begun is finished first."""
+        lane, passed = self.lane, self._passed
+        if self._next_of_run() is None:
+            top = lane.head.parcels - lane.open_run.parcels
+            first, last = next(one for one in reversed(passed.ranges) if one[0] <= top)
+            number = top if last < top and len(passed.ranges) <= GAPS_MAX else first - 1
+            run = self._journal.run_of(lane, number) if number > 0 else None
+            self._run = range(run[0], run[1] + 1) if run else range(0)
+        return self._next_of_run()
+
+    def _next_of_run(self) -> int | None:
+        number = self._run.start + self._passed.leading(self._run.start, self._run.stop)
+        return number if number in self._run else None

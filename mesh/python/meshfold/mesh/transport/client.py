@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import ParseResult
 
+import msgspec
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.forks import register_after_fork
 from meshfold.mesh.transport.reader import MessageReader
@@ -41,6 +43,14 @@ class _Subscriber(NamedTuple):
     handler: MessageHandler
 
 
+class _Info(msgspec.Struct):
+    """The fields of a server's greeting that nats-py uses without a check."""
+
+    version: str = ""
+    max_payload: int = 0
+    connect_urls: list[str] | None = None
+
+
 class NoTlsOffered(errors.Error):
     """The server does not offer TLS, and this client sends no plaintext."""
 
@@ -52,7 +62,11 @@ class _Socket(TcpTransport):
         opening = asyncio.open_connection(
             uri.hostname, uri.port, limit=buffer_size, happy_eyeballs_delay=NEXT_ADDRESS_S
         )
-        reader, writer = await asyncio.wait_for(opening, connect_timeout)
+        try:
+            reader, writer = await asyncio.wait_for(opening, connect_timeout)
+        except (PermissionError, UnicodeError) as error:
+            # A firewall, or a name that a server advertised. nats-py would never reconnect after these.
+            raise ConnectionError(str(error)) from None
         self._bare_io_reader = self._io_reader = reader
         self._bare_io_writer = self._io_writer = writer
         self._socket = writer.get_extra_info("socket")
@@ -88,8 +102,19 @@ class HardenedClient(Client):
         #: whether the socket did not accept all of the last write
         self._behind = False
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        if initial_connection:
+            msgspec.convert(info, _Info)
+        await super()._process_info(info, initial_connection)
+
     async def _process_connect_init(self) -> None:
-        await super()._process_connect_init()
+        try:
+            await super()._process_connect_init()
+        except (OSError, MeshfoldError):
+            raise
+        except (ValueError, TypeError, msgspec.ValidationError) as error:
+            # nats-py would never reconnect after these.
+            raise errors.Error(f"an invalid INFO message: {error}") from None
         streams: Any = self._transport
         wire = streams._io_writer.transport
         if wire.is_closing():
