@@ -25,16 +25,8 @@ def python(lists: dict[str, Any]) -> str:
     out = [f'"""Every closed list of Meshfold.\n\n{NOTE}\n"""\n']
     out.append("from __future__ import annotations\n\nfrom enum import IntEnum, IntFlag, StrEnum")
     out.append("from typing import Final, Literal\n")
-    names = ["Action", "ExitCode", "FrameKind", "Taint", "DropReason", "Overflow", "Contract"]
-    constants = [
-        "ABSORBING_TAINTS",
-        "CONTRACTS",
-        "DROP_REASONS",
-        "FRAME_CLASSES",
-        "LAYERS",
-    ]
-    constants += ["PERFECT_TAINTS", "PLANES", "REJECT_REASONS", "TAINT_DOMAINS"]
-    constants += ["VARIANTS", "VARIANT_PLANES"]
+    names = ["Action", "ExitCode", "FrameKind", "Taint", "Overflow", "Contract"]
+    constants = ["CONTRACTS", "DROP_REASONS", "LAYERS", "PLANES", "REJECT_REASONS", "VARIANT_PLANES"]
     out.append("__all__ = (\n" + "".join(f'    "{name}",\n' for name in sorted(names + constants)) + ")\n")
     out.append('\nclass Action(IntFlag):\n    """What a grant allows, as bits."""\n')
     out += [f"    {name} = {bit}" for name, bit in lists["actions"].items()]
@@ -49,35 +41,18 @@ def python(lists: dict[str, Any]) -> str:
     out.append('\n\nclass Overflow(StrEnum):\n    """What a full queue does with one more event."""\n')
     out += [f'    {value.upper()} = "{value}"' for value in lists["overflow"]]
     out.append("")
-    for alias, key in (
-        ("DropReason", "drop_reasons"),
-        ("Contract", "contracts"),
-    ):
-        inner = "".join(f'    "{value}",\n' for value in lists[key])
-        out.append(f"\n{alias} = Literal[\n{inner}]")
+    inner = "".join(f'    "{value}",\n' for value in lists["contracts"])
+    out.append(f"\nContract = Literal[\n{inner}]")
     out.append("")
     for key in ("planes", "layers", "contracts"):
         out.append(f"{key.upper()}: Final = {_tuple(lists[key])}")
     out.append(f"DROP_REASONS: Final = {_tuple(lists['drop_reasons'])}")
     out.append(f"REJECT_REASONS: Final = {_tuple(lists['reject_reasons'])}")
-    out.append(f"VARIANTS: Final = {_tuple(list(lists['variants']))}")
     out.append("VARIANT_PLANES: Final[dict[str, tuple[str, ...]]] = {")
     for name, planes in lists["variants"].items():
         inner = ", ".join(f'"{plane}"' for plane in planes)
         out.append(f'    "{name}": ({inner},),')
     out.append("}")
-    out.append('#: Frame kind -> class token of its subject ("" where that is the asker\'s inbox).')
-    out.append("FRAME_CLASSES: Final[dict[FrameKind, str]] = {")
-    out += [f'    FrameKind.{name}: "{kind["class"]}",' for name, kind in lists["frame_kinds"].items()]
-    out.append("}")
-    out.append("#: Domain -> its values, the perfect one first.")
-    out.append("TAINT_DOMAINS: Final[dict[str, tuple[Taint, ...]]] = {")
-    for domain, values in lists["taints"].items():
-        out.append(f'    "{domain}": (\n' + "".join(f"        Taint.{v},\n" for v in values) + "    ),")
-    out.append("}")
-    out.append("PERFECT_TAINTS: Final = frozenset(values[0] for values in TAINT_DOMAINS.values())")
-    absorbing = ", ".join(f"Taint.{value}" for value in lists["taint_rules"]["absorbing"])
-    out.append(f"ABSORBING_TAINTS: Final = frozenset(({absorbing}))")
     return "\n".join(out) + "\n"
 
 

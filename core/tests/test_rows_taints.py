@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import tomllib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,7 +23,7 @@ from meshfold.core import (
     route,
     value,
 )
-from meshfold.core.model.registry import PERFECT_TAINTS, TAINT_DOMAINS, Action
+from meshfold.core.model.registry import Action
 from meshfold.core.writes import WriteBinding
 
 IN = route("rows", "taints", "in", schema=Schema.float())
@@ -32,7 +34,8 @@ PULSE_SIDE = route("rows", "taints", "side", schema=Schema.float())
 SEALED = Link("inside", "loopback", LinkCapabilities(ordered=True, authenticated=True, sealed=True))
 #: The worst value of each domain.
 WORST = sorted(
-    taint for values in TAINT_DOMAINS.values() for taint in values[-1:] if taint not in PERFECT_TAINTS
+    Taint(values[-1])
+    for values in tomllib.loads((Path(__file__).parents[1] / "registry.toml").read_text())["taints"].values()
 )
 
 

@@ -20,6 +20,7 @@ from meshfold.core.flow.settings import FlowSettings
 from meshfold.core.kernel.kernel import Kernel
 from meshfold.core.kernel.part import Part
 from meshfold.core.model.ids import parse_event_id
+from meshfold.core.model.route import require_same_schema
 from meshfold.core.operators.pipeline import Pipeline
 
 if TYPE_CHECKING:
@@ -280,19 +281,12 @@ class Graph(Kernel):
         """
         from meshfold.core.operators import elements
 
-        return elements.capacitor(
-            self,
-            source,
-            sink,
-            capacity=capacity,
-            demand=demand,
-            immediate=immediate,
-            overflow=overflow,
-            upstream=upstream,
-            rejected=rejected,
-            replay_latest=replay_latest,
-            name=name,
+        require_same_schema(source, sink, "use one schema on both sides")
+        pipe = self.pipe(source, replay_latest=replay_latest)
+        stage = elements.capacitor(
+            capacity, overflow, demand, immediate, upstream=upstream, rejected=rejected
         )
+        return pipe.stage(stage, label="capacitor").into(sink, name=name)
 
     def resistor(
         self,
@@ -328,16 +322,9 @@ class Graph(Kernel):
         """
         from meshfold.core.operators import elements
 
-        return elements.resistor(
-            self,
-            source,
-            sink,
-            gate=gate,
-            release=release,
-            repeat=repeat,
-            replay_latest=replay_latest,
-            name=name,
-        )
+        require_same_schema(source, sink, "use one schema on both sides")
+        pipe = self.pipe(source, replay_latest=replay_latest)
+        return pipe.stage(*elements.resistor(gate, release, repeat), label="resistor").into(sink, name=name)
 
     def watchdog(
         self,
@@ -370,16 +357,8 @@ class Graph(Kernel):
         """
         from meshfold.core.operators import elements
 
-        return elements.watchdog(
-            self,
-            reset_by,
-            output,
-            after=after,
-            clock=clock,
-            progress=progress,
-            pulse=pulse,
-            name=name,
-        )
+        stage = elements.watchdog(self, output, after, clock, progress, pulse)
+        return self.pipe(reset_by).stage(stage, label="watchdog").into(output, name=name)
 
     def mailbox(
         self,
@@ -487,7 +466,7 @@ class Graph(Kernel):
         """
         from meshfold.core.query.asking import ask
 
-        return ask(self._features(), sight or OwnerSight(self._access), command, limit, after, fields)
+        return ask(self._features(), sight or OwnerSight(), command, limit, after, fields)
 
     def serve_queries(self, owner: str, *, as_: Principal | None = None) -> QueryService:
         """Answer queries that are published on the request route of `owner`.
@@ -498,7 +477,7 @@ class Graph(Kernel):
         """
         from meshfold.core.query import QueryService
 
-        sight = OwnerSight(self._access) if as_ is None else PrincipalSight(self._access, as_)
+        sight = OwnerSight() if as_ is None else PrincipalSight(self._access, as_)
         return QueryService(self._features(), owner, sight)
 
     def route_audit(self, r: Route[Any]) -> RouteAudit:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from meshfold.core.errors import WiringError
 from meshfold.core.model.event import Event
@@ -51,7 +51,6 @@ class Layer:
 
     def __init__(self, graph: Kernel, *hooks: object) -> None:
         self.graph = graph
-        found: list[Middleware] = []
         for hook in hooks:
             if not isinstance(hook, Middleware):
                 raise WiringError(
@@ -59,12 +58,11 @@ class Layer:
                     fix="derive it from Middleware",
                     item="middleware",
                 )
-            found.append(hook)
-        if not found or len(found) > HOOKS_MAX:
+        if not hooks or len(hooks) > HOOKS_MAX:
             raise WiringError(
-                f"a layer cannot have {len(found)} hooks", fix=f"use 1 to {HOOKS_MAX}", item="middleware"
+                f"a layer cannot have {len(hooks)} hooks", fix=f"use 1 to {HOOKS_MAX}", item="middleware"
             )
-        self.hooks = tuple(found)
+        self.hooks = cast("tuple[Middleware, ...]", hooks)
 
     def publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish like `Graph.publish`, through every hook.

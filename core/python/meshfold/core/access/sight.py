@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold.core.errors import GrantDenied
 
 if TYPE_CHECKING:
-    from meshfold.core.access.access import Access, AuditEntry, Principal
+    from meshfold.core.access.access import Access, Principal
     from meshfold.core.model.address import Address
     from meshfold.core.model.event import Event
     from meshfold.core.model.registry import Action
@@ -42,16 +41,9 @@ class Sight(Protocol):
         """
         ...
 
-    def entries(self, since: int) -> Iterator[AuditEntry]:
-        """Return the audit entries from number `since`."""
-        ...
-
 
 class OwnerSight:
     """The rights of the graph's owner: everything is allowed."""
-
-    def __init__(self, access: Access) -> None:
-        self._access = access
 
     def sees(self, action: Action, address: Address) -> bool:
         """Always True."""
@@ -66,10 +58,6 @@ class OwnerSight:
 
     def require_any(self, action: Action) -> None:
         """Do nothing, because everything is allowed."""
-
-    def entries(self, since: int) -> Iterator[AuditEntry]:
-        """Return all audit entries from number `since`."""
-        return self._access.entries(since)
 
 
 class PrincipalSight:
@@ -107,10 +95,6 @@ class PrincipalSight:
             because = f"no grant of {action.name}"
             self._access.note(self._principal, action, None, False, because)
             raise denied(self._principal.name, action, "", because)
-
-    def entries(self, since: int) -> Iterator[AuditEntry]:
-        """Return all audit entries. Queries filter them by route."""
-        return self._access.entries(since)
 
 
 def denied(name: str, action: Action, text: str, because: str) -> GrantDenied:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from meshfold._native import credit_rows, edges, operators, room_for
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.notes import FlowNote, RemoteReader, TapNote, notes_of
+from meshfold.core.kernel.edge import sum_counters
 from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, builtin_policy, resolve
 from meshfold.core.model.registry import Overflow
 
@@ -33,7 +34,7 @@ _WINDOWS: Final = ("window_time", "window_session")
 _AUTHORITIES: Final = {"mailbox": "mailbox", "tap": "bridge"}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CreditInfo:
     """The present credit of one edge.
 
@@ -49,15 +50,15 @@ class CreditInfo:
     authority: str
     capacity: int
     available: int
-    bytes_max: int | None
-    available_bytes: int | None
-    gate: bool
+    bytes_max: int | None = None
+    available_bytes: int | None = None
+    gate: bool = False
     granted: int
     spent: int
-    on_the_way: int
-    waiting: int
-    waits: int
-    rejected: int
+    on_the_way: int = 0
+    waiting: int = 0
+    waits: int = 0
+    rejected: int = 0
     unit: Literal["events", "slots"] = "events"
 
 
@@ -137,15 +138,12 @@ def _remote(graph: GraphBase, taps: Mapping[int, CreditInfo]) -> Iterator[Credit
                 authority="reader",
                 capacity=reader.window,
                 available=reader.available,
-                bytes_max=None,
                 available_bytes=reader.available_bytes,
                 gate=taps[number].gate,
                 granted=reader.granted,
                 spent=reader.granted - reader.available,
                 on_the_way=reader.on_the_way,
-                waiting=0,
                 waits=reader.waits,
-                rejected=0,
             )
 
 
@@ -163,14 +161,8 @@ def _windows(graph: GraphBase) -> Iterator[CreditInfo]:
                 authority="window",
                 capacity=most,
                 available=max(0, most - held),
-                bytes_max=None,
-                available_bytes=None,
-                gate=False,
                 granted=most,
                 spent=held,
-                on_the_way=0,
-                waiting=0,
-                waits=0,
                 rejected=info.dropped.get("overflow_oldest", 0) + info.dropped.get("overflow_newest", 0),
                 unit="slots",
             )
@@ -195,16 +187,10 @@ def describe_edge(graph: GraphBase, number: int) -> EdgeDescription:
 def flow_snapshot(graph: GraphBase, settings: FlowSettings, r: Route[Any]) -> FlowSnapshot:
     """See `Flow.snapshot`."""
     credits = {info.edge: info for info in credit_of_edges(graph)}
-    dropped: dict[str, int] = {}
-    depth = blocked = 0
-    for edge in edges(graph):
-        if edge.route != r:
-            continue
-        for reason, count in edge.counters.dropped.items():
-            dropped[reason] = dropped.get(reason, 0) + count
-        depth = max(depth, edge.counters.pending)
-        if edge.id in credits:
-            blocked += credits[edge.id].waiting
+    readers = [edge for edge in edges(graph) if edge.route == r]
+    dropped = sum_counters([edge.counters for edge in readers]).dropped
+    depth = max((edge.counters.pending for edge in readers), default=0)
+    blocked = sum(credits[edge.id].waiting for edge in readers if edge.id in credits)
     policy = settings.policy_of(r, r)
     lane = CREDIT_CLASSES[builtin_policy(r).credit_class or "default"].lane
     leaving = min((info.available for info in _remote(graph, credits) if info.route == r.text), default=None)

@@ -22,6 +22,7 @@ from meshfold.core.flow.credit import credit_of_edges
 from meshfold.core.flow.notes import FlowNote, notes_of
 from meshfold.core.kernel.edge import Edge, counters_of
 from meshfold.core.model.address import escape_token
+from meshfold.core.model.arguments import check_capacity, check_choice
 from meshfold.core.model.event import Event
 from meshfold.core.model.policy import FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Overflow
@@ -105,21 +106,9 @@ class MailboxDescriptor:
     spill: PathLike[str] | str | None = None
 
     def __post_init__(self) -> None:
-        for name, value, kind in (
-            ("delivery_mode", self.delivery_mode, DeliveryMode),
-            ("ordering_policy", self.ordering_policy, OrderingPolicy),
-        ):
-            known = get_args(kind)
-            if value not in known:
-                raise WiringError(
-                    f"unknown {name} {value!r}", fix=f"use one of {', '.join(known)}", item=name
-                )
-        if isinstance(self.capacity, bool) or self.capacity < 1:
-            raise WiringError(
-                f"a mailbox cannot have a capacity of {self.capacity!r}",
-                fix="use at least 1",
-                item="capacity",
-            )
+        check_choice("delivery_mode", self.delivery_mode, get_args(DeliveryMode))
+        check_choice("ordering_policy", self.ordering_policy, get_args(OrderingPolicy))
+        check_capacity(self.capacity, "mailbox")
         overflow_rule(self.overflow_policy)
         if self.spill is not None and self.overflow_policy != Overflow.BLOCK:
             raise WiringError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
     from meshfold._native import GraphBase
     from meshfold.core.model.route import Route
 
-__all__ = ("Edge", "EdgeNote", "Subscription", "building", "counters_of")
+__all__ = ("Edge", "EdgeNote", "Subscription", "building", "counters_of", "sum_counters")
 
 
 class EdgeNote:
@@ -72,3 +73,18 @@ class Subscription(Edge):
 def counters_of(graph: GraphBase, edge: int) -> EdgeCounters:
     """Return the counters of an edge. All zero after it is closed."""
     return next((row.counters for row in edges(graph) if row.id == edge), EdgeCounters())
+
+
+def sum_counters(rows: Sequence[EdgeCounters]) -> EdgeCounters:
+    """Return the sum of several counters."""
+    dropped: dict[str, int] = {}
+    for row in rows:
+        for reason, count in row.dropped.items():
+            dropped[reason] = dropped.get(reason, 0) + count
+    return EdgeCounters(
+        sum(row.offered for row in rows),
+        sum(row.delivered for row in rows),
+        dropped,
+        sum(row.pending for row in rows),
+        sum(row.replayed for row in rows),
+    )

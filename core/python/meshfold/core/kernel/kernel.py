@@ -33,13 +33,14 @@ from meshfold._native import (
 )
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
-from meshfold.core.errors import WiringError, WouldBlock
+from meshfold.core.errors import WouldBlock
 from meshfold.core.kernel.alarm import start_alarm
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
 from meshfold.core.kernel.replay import Replayed, replay
 from meshfold.core.kernel.stream import Stream
+from meshfold.core.model.arguments import check_capacity
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
 from meshfold.core.model.policy import overflow_rule
@@ -228,7 +229,9 @@ class Kernel(GraphBase, Closing):
             return Subscription(self, attach_observer(self, r, fn, name, replay_latest))
         dispatcher = Dispatcher(fn, batch=batch, columns_of=r if columns else None)
         rule = overflow_rule(overflow)
-        queue = attach_queue(self, r, name, "observer", positive(capacity), rule, replay_latest, dispatcher)
+        queue = attach_queue(
+            self, r, name, "observer", check_capacity(capacity), rule, replay_latest, dispatcher
+        )
         dispatcher.start(self, queue)
         return Subscription(self, queue.edge)
 
@@ -276,7 +279,7 @@ class Kernel(GraphBase, Closing):
         wake = Wake()
         rule = overflow_rule(overflow)
         queue = attach_queue(
-            self, r, f"stream {r.text}", "stream", positive(capacity), rule, replay_latest, wake
+            self, r, f"stream {r.text}", "stream", check_capacity(capacity), rule, replay_latest, wake
         )
         return Stream(self, queue, wake, r)
 
@@ -303,18 +306,6 @@ class Kernel(GraphBase, Closing):
             if isinstance(note, EdgeNote):
                 note.close()
         super().close()
-
-
-def positive(capacity: int) -> int:
-    """Return the capacity of a queue.
-
-    :raises WiringError: if it is below 1
-    """
-    if capacity < 1:
-        raise WiringError(
-            f"a queue cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
-        )
-    return capacity
 
 
 def _producer(name: str | None, seed: int | None) -> bytes:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.iteration import Blocking, Readable, Wake
 from meshfold.core.kernel.columns import Columns, check_columnar, take_columns
-from meshfold.core.kernel.edge import Edge, counters_of
+from meshfold.core.kernel.edge import Subscription
 from meshfold.core.model.event import Event
 
 if TYPE_CHECKING:
-    from meshfold._native import EdgeCounters, GraphBase, Queue
+    from meshfold._native import GraphBase, Queue
     from meshfold.core.model.route import Route
 
 __all__ = ("Stream",)
@@ -19,7 +19,7 @@ __all__ = ("Stream",)
 T = TypeVar("T")
 
 
-class Stream(Edge, Readable[Event[T]], Generic[T]):
+class Stream(Subscription, Readable[Event[T]], Generic[T]):
     """The events of a route, in order. Made by `Kernel.stream`.
 
     Read it with `async for event in stream` or `for event in stream.blocking(timeout)`.
@@ -30,11 +30,6 @@ class Stream(Edge, Readable[Event[T]], Generic[T]):
         self._queue = queue
         self._route = r
         self.wake = wake
-
-    @property
-    def counters(self) -> EdgeCounters:
-        """The counters of the stream. All zero after it is closed."""
-        return counters_of(self._graph, self._edge)
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
         # One at a time, so that a reader that stops leaves the rest in the queue.

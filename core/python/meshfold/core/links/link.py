@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.registry import CONTRACTS, Taint
 
 if TYPE_CHECKING:
@@ -52,11 +53,8 @@ class LinkCapabilities:
         """
         known = [field.name for field in fields(cls)]
         given = list(names)
-        unknown = next((name for name in given if name not in known), None)
-        if unknown is not None:
-            raise WiringError(
-                f"unknown capability {unknown[:60]!r}", fix=f"use some of {', '.join(known)}", item="link"
-            )
+        for name in given:
+            check_choice("capability", name, known)
         return cls(**dict.fromkeys(given, True))
 
 
@@ -95,12 +93,8 @@ class Link:
 
         :raises WiringError: for an unknown contract
         """
-        needs = _NEEDS.get(contract)
-        if needs is None:
-            raise WiringError(
-                f"unknown contract {contract[:60]!r}", fix=f"use one of {', '.join(CONTRACTS)}", item="link"
-            )
-        return [need for need in needs if not getattr(self.capabilities, need)]
+        check_choice("contract", contract, CONTRACTS)
+        return [need for need in _NEEDS[contract] if not getattr(self.capabilities, need)]
 
     def taints(self) -> tuple[Taint, ...]:
         """Return the taints of all events that the link carries."""

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from meshfold._native import attach_queue, declare, set_note
 from meshfold.core.errors import WiringError
 from meshfold.core.flow.notes import TapNote
-from meshfold.core.kernel.kernel import positive
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.links.link import Link
 from meshfold.core.links.tap import Tap
+from meshfold.core.model.arguments import check_capacity
 from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Contract, Overflow
 from meshfold.core.model.route import Route, require_same_schema
@@ -67,7 +67,7 @@ class Links:
         if flow is not None and (flow.credit_class, flow.overflow) == ("bulk_payload", "block"):
             capacity = min(capacity, CREDIT_CLASSES["bulk_payload"].envelopes)
         queue = attach_queue(
-            self._graph, r, f"tap {r.text}", "tap", positive(capacity), rule, False, on_ready, own
+            self._graph, r, f"tap {r.text}", "tap", check_capacity(capacity), rule, False, on_ready, own
         )
         set_note(self._graph, queue.edge, TapNote(flow))
         return Tap(self._graph, queue)

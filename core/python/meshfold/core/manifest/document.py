@@ -223,15 +223,8 @@ def read_manifest(source: Manifest | bytes | str | dict[str, Any]) -> Manifest:
     manifest = source if isinstance(source, Manifest) else _decoded(source)
     if manifest.format != FORMAT:
         raise refused("format", f"format {manifest.format}", f"this version reads format {FORMAT}")
-    for path, count, most in (
-        ("routes", len(manifest.routes), ROUTES_MAX),
-        ("operators", len(manifest.operators), OPERATORS_MAX),
-        ("connections", len(manifest.connections), OPERATORS_MAX),
-        ("bindings", len(manifest.bindings), OPERATORS_MAX),
-        ("mailboxes", len(manifest.mailboxes), OPERATORS_MAX),
-        ("loops", len(manifest.loops), OPERATORS_MAX),
-        ("links", len(manifest.links), OPERATORS_MAX),
-    ):
+    for path in ("routes", "operators", "connections", "bindings", "mailboxes", "loops", "links"):
+        count, most = len(getattr(manifest, path)), ROUTES_MAX if path == "routes" else OPERATORS_MAX
         if count > most:
             raise refused(path, f"{count} entries, at most {most}", "split it into several graphs")
     known = _routes(manifest)
@@ -328,7 +321,7 @@ def descriptor_of(entry: MailboxEntry) -> MailboxDescriptor:
     from meshfold.core.flow.mailbox import MailboxDescriptor
 
     try:
-        return MailboxDescriptor(**msgspec.convert(entry.descriptor, _Descriptor).given())
+        return MailboxDescriptor(**msgspec.to_builtins(msgspec.convert(entry.descriptor, _Descriptor)))
     except msgspec.ValidationError as error:
         raise WiringError(f"mailbox {entry.name[:60]}: {said(error)}", item="descriptor") from None
 
@@ -348,11 +341,6 @@ class _Descriptor(_Base, frozen=True):
     block_timeout: float | None = None
     weights: dict[str, int] | None = None
     spill: str | None = None
-
-    def given(self) -> dict[str, Any]:
-        """Return the settings that are present."""
-        found = {name: getattr(self, name) for name in self.__struct_fields__}
-        return {name: value for name, value in found.items() if value is not None}
 
 
 def _checking(known: set[str]) -> Callable[[str, str | None], None]:

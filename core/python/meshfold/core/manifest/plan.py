@@ -6,14 +6,12 @@ steps are undone.
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 from meshfold._native import declare, detach, retain, retention_of, route_of
 from meshfold.core.errors import MeshfoldError, SchemaMismatch, WiringError
 from meshfold.core.flow.connections import connect, disconnect
@@ -37,13 +35,15 @@ from meshfold.core.manifest.document import (
     policy_of,
     refused,
 )
-from meshfold.core.manifest.writer import operator_entry, write_manifest
+from meshfold.core.manifest.writer import entry_text, operator_entry, write_manifest
 from meshfold.core.model.address import Address
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.route import Route
+from meshfold.core.operators.engine_spec import EngineSpec
 from meshfold.core.operators.operator import Installed, install
 from meshfold.core.schema import Schema
 from meshfold.core.writes import WriteBinding
+from msgspec.structs import asdict
 
 if TYPE_CHECKING:
     from meshfold.core.features import Features
@@ -65,10 +65,6 @@ class Change:
         return f"{self.sign} {self.kind} {self.item}"
 
 
-def _key(entry: msgspec.Struct) -> str:
-    return json.dumps(msgspec.to_builtins(entry), sort_keys=True)
-
-
 def _title(entry: Any) -> str:
     if isinstance(entry, OperatorEntry | MailboxEntry | LoopEntry | LinkEntry):
         return entry.name
@@ -79,21 +75,14 @@ def _title(entry: Any) -> str:
     return entry.request if isinstance(entry, BindingEntry) else entry.address
 
 
-def _apart(old: Iterable[Any], new: Iterable[Any]) -> tuple[list[Any], list[Any]]:
-    """Return the entries that only `old` has and those that only `new` has. Equal entries cancel each other out."""
-    old, new = list(old), list(new)
-    have, want = Counter(map(_key, old)), Counter(map(_key, new))
-    gone, added = have - want, want - have
-
-    def pick(entries: list[Any], left: Counter[str]) -> list[Any]:
-        picked: list[Any] = []
-        for entry in entries:
-            if left[_key(entry)] > 0:
-                left[_key(entry)] -= 1
-                picked.append(entry)
-        return picked
-
-    return pick(old, gone), pick(new, added)
+def _without(entries: Iterable[Any], others: Iterable[Any]) -> list[Any]:
+    """Return the `entries` that remain when each of `others` takes away one that equals it."""
+    spare, remaining = Counter(map(entry_text, others)), []
+    for entry in entries:
+        spare[text := entry_text(entry)] -= 1
+        if spare[text] < 0:
+            remaining.append(entry)
+    return remaining
 
 
 def _kinds(old: Manifest, new: Manifest) -> list[tuple[str, Sequence[Any], Sequence[Any]]]:
@@ -126,7 +115,7 @@ def diff(old: Manifest, new: Manifest) -> list[Change]:
         elif before[address] != after[address]:
             changes.append(Change("~", "route", address))
     for kind, left, right in _kinds(old, new):
-        gone, added = _apart(left, right)
+        gone, added = _without(left, right), _without(right, left)
         changes += [Change("-", kind, _title(entry)) for entry in gone]
         changes += [Change("+", kind, _title(entry)) for entry in added]
     return changes
@@ -213,7 +202,7 @@ class Plan:
         if isinstance(entry, MailboxEntry):
             return self._mailbox(entry)
         if isinstance(entry, LoopEntry):
-            return self._loop(entry)
+            return self._loop(entry, self._call(entry.step))
         if isinstance(entry, LinkEntry):
             links = self.features.links
             links.register(Link(entry.name, entry.kind, LinkCapabilities.of(entry.capabilities)))
@@ -243,13 +232,13 @@ class Plan:
             raise
         return box.close
 
-    def _loop(self, entry: LoopEntry) -> Callable[[], object]:
+    def _loop(self, entry: LoopEntry, step: Callable[..., Any]) -> Callable[[], object]:
         missing: Any = entry.missing
         loop = self.features.writes.control_loop(
             entry.name,
             reads=[self._route(address) for address in entry.reads],
             writes=[self._route(address) for address in entry.writes],
-            step=self._call(entry.step),
+            step=step,
             missing=missing,
             max_age=entry.max_age,
         )
@@ -278,45 +267,20 @@ class Plan:
         return found
 
     def _operator(self, entry: OperatorEntry) -> Callable[[], object]:
-        routes: list[Route[Any]] = []
-
-        def place(address: str) -> int:
-            routes.append(self._route(address))
-            return len(routes) - 1
-
-        functions: list[list[tuple[str, Callable[..., Any]]]] = []
-        stages: list[dict[str, Any]] = []
+        spec = EngineSpec()
         for stage in entry.stages:
             if stage.kind == "foreign":
-                functions.append([(way, self._call(name)) for way, name in stage.functions])
-                names = [f"{way} {name}" for way, name in stage.functions]
-                with_ = {"functions": names}
-                stages.append({"kind": "foreign", "function": len(functions) - 1, "with": with_})
+                names = {"functions": [f"{way} {name}" for way, name in stage.functions]}
+                spec.stages.append({"kind": "foreign", "function": len(spec.functions), "with": names})
+                spec.functions.append([(way, self._call(name)) for way, name in stage.functions])
             else:
-                stages.append({"kind": stage.kind, "with": stage.config})
-        spec: dict[str, Any] = {
-            "name": entry.name,
-            "label": entry.label,
-            "stages": stages,
-            "inputs": [
-                {
-                    "route": place(given.route),
-                    "stage": given.stage,
-                    "port": given.port,
-                    "replay": given.replay,
-                }
-                for given in entry.inputs
-            ],
-            "sides": [
-                {"stage": side.stage, "side": side.side, "route": place(side.route)} for side in entry.sides
-            ],
-        }
-        if entry.sink is not None:
-            spec["sink"] = place(entry.sink)
+                spec.stages.append({"kind": stage.kind, "with": stage.config})
+        spec.inputs = [asdict(one) | {"route": spec.place(self._route(one.route))} for one in entry.inputs]
+        spec.sides = [asdict(one) | {"route": spec.place(self._route(one.route))} for one in entry.sides]
+        sink = None if entry.sink is None else self._route(entry.sink)
         observer = None if entry.observer is None else self._call(entry.observer)
-        if entry.exclusive:
-            spec["exclusive"] = True
-        return self._put_back(Installed(json.dumps(spec), tuple(routes), functions, observer))
+        text = spec.finish(entry.name, entry.label, sink, exclusive=entry.exclusive)
+        return self._put_back(Installed(text, tuple(spec.routes), spec.functions, observer))
 
     def _put_back(self, installed: Installed) -> Callable[[], object]:
         number = install(self.features.kernel, installed)
@@ -332,7 +296,8 @@ class Plan:
             given = disconnect(features.kernel, entry.source, entry.sink)
             return partial(self._connect, entry.source, entry.sink, given)
         if isinstance(entry, MailboxEntry):
-            return self._remove_mailbox(entry)
+            remove_mailbox(features.kernel, entry.name)
+            return partial(self._mailbox, entry)
         if isinstance(entry, LinkEntry):
             link = features.links.get(entry.name)
             features.links.unregister(entry.name)
@@ -352,30 +317,12 @@ class Plan:
                 return partial(self._put_back, installed)
         raise WiringError("it is not in the graph", fix="make a new plan", item=str(entry)[:80])
 
-    def _remove_mailbox(self, entry: MailboxEntry) -> Callable[[], object]:
-        remove_mailbox(self.features.kernel, entry.name)
-        return partial(self._mailbox, entry)
-
     def _remove_loop(self, entry: LoopEntry) -> Callable[[], object]:
         loop = next((loop for loop in self.features.writes.loops() if loop.name == entry.name), None)
         if loop is None:
             raise WiringError(f"no loop is named {entry.name}", fix="make a new plan", item=entry.name)
-        follows = loop.follows()
         loop.close()
-
-        def back() -> None:
-            again = self.features.writes.control_loop(
-                loop.name,
-                reads=loop.reads,
-                writes=loop.writes,
-                step=loop.step,
-                missing=loop.missing,
-                max_age=loop.max_age,
-            )
-            for r in follows:
-                again.follow(r)
-
-        return back
+        return partial(self._loop, entry, loop.step)
 
     def _bind(self, entry: BindingEntry) -> Callable[[], object]:
         shadow = self.features.writes.bind(
@@ -414,7 +361,7 @@ def make_plan(features: Features, target: Manifest, functions: Functions, prune:
     for entry in plan.routes:
         plan.changes.append(Change("~" if entry.address in have else "+", "route", entry.address))
     for kind, left, right in _kinds(now, target):
-        gone, added = _apart(left, right)
+        gone, added = _without(left, right), _without(right, left)
         if not prune:
             # Without `prune`, only entries that are replaced are removed.
             titles = {_title(entry) for entry in added}

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from meshfold.core.model.route import Route
     from meshfold.core.writes.loop import ControlLoop
 
-__all__ = ("operator_entry", "write_manifest")
+__all__ = ("entry_text", "operator_entry", "write_manifest")
 
 
 def function_name(call: Any) -> str:
@@ -63,15 +63,7 @@ def operator_entry(installed: Installed) -> OperatorEntry:
         name=spec["name"],
         label=spec["label"],
         stages=stages,
-        inputs=[
-            InputEntry(
-                address[given["route"]],
-                given.get("stage", 0),
-                given.get("port", 0),
-                given.get("replay", False),
-            )
-            for given in spec["inputs"]
-        ],
+        inputs=[InputEntry(**given | {"route": address[given["route"]]}) for given in spec["inputs"]],
         sink=address[spec["sink"]] if "sink" in spec else None,
         sides=[SideEntry(side["stage"], side["side"], address[side["route"]]) for side in spec["sides"]],
         observer=None if installed.observer is None else function_name(installed.observer),
@@ -100,13 +92,13 @@ def write_manifest(features: Features) -> Manifest:
             )
             for r in graph.routes()
         ],
-        sorted(operators, key=lambda entry: (entry.name, entry.sink or "", _text(entry))),
+        sorted(operators, key=lambda entry: (entry.name, entry.sink or "", entry_text(entry))),
         sorted(
             (
                 ConnectionEntry(made.source.address, made.sink.address, policy_entry(made.given))
                 for made in connections(graph).values()
             ),
-            key=lambda entry: (entry.source, entry.sink, _text(entry)),
+            key=lambda entry: (entry.source, entry.sink, entry_text(entry)),
         ),
         sorted((_binding(shadow.binding) for shadow in shadows), key=lambda entry: entry.request),
         [mailbox_entry(note) for _, (_, note) in sorted(installed_mailboxes(graph).items())],
@@ -174,7 +166,8 @@ def loop_entry(loop: ControlLoop) -> LoopEntry:
     )
 
 
-def _text(entry: msgspec.Struct) -> str:
+def entry_text(entry: msgspec.Struct) -> str:
+    """Return a text by which entries can be compared and sorted."""
     return json.dumps(msgspec.to_builtins(entry), sort_keys=True)
 
 

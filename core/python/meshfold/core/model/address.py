@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Final
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.registry import LAYERS, PLANES, VARIANT_PLANES
 
 __all__ = ("TOKEN_BYTES_MAX", "Address", "escape_token", "unescape_token")
@@ -96,21 +97,10 @@ class Address:
     variant: str
 
     def __post_init__(self) -> None:
-        if self.plane not in PLANES:
-            raise WiringError(
-                f"unknown plane {self.plane!r}", fix=f"use one of {', '.join(PLANES)}", item=self.plane
-            )
-        if self.layer not in LAYERS:
-            raise WiringError(
-                f"unknown layer {self.layer!r}", fix=f"use one of {', '.join(LAYERS)}", item=self.layer
-            )
-        planes = VARIANT_PLANES.get(self.variant)
-        if planes is None:
-            raise WiringError(
-                f"unknown variant {self.variant!r}",
-                fix=f"use one of {', '.join(VARIANT_PLANES)}",
-                item=self.variant,
-            )
+        check_choice("plane", self.plane, PLANES)
+        check_choice("layer", self.layer, LAYERS)
+        check_choice("variant", self.variant, VARIANT_PLANES)
+        planes = VARIANT_PLANES[self.variant]
         if self.plane not in planes:
             raise WiringError(
                 f"variant {self.variant!r} is not valid on plane {self.plane!r}",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import NamedTuple
 
 __all__ = ("Lineage", "ParentRange")
 
@@ -31,4 +31,3 @@ class Lineage:
     taints: tuple[str, ...]
     time: int
     operator: str | None
-    fields: dict[str, Any] = field(default_factory=dict[str, Any])

@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route
 
@@ -82,10 +83,8 @@ class FlowPolicy:
     def __post_init__(self) -> None:
         for name, known in _VALUES.items():
             value = getattr(self, name)
-            if value is not None and value not in known:
-                raise WiringError(
-                    f"unknown {name} {value!r}", fix=f"use one of {', '.join(known)}", item=name
-                )
+            if value is not None:
+                check_choice(name, value, known)
 
 
 def overflow_rule(name: str, allowed: Iterable[Overflow] = tuple(Overflow)) -> Overflow:

@@ -9,23 +9,17 @@ from enum import IntEnum, IntFlag, StrEnum
 from typing import Final, Literal
 
 __all__ = (
-    "ABSORBING_TAINTS",
     "Action",
     "CONTRACTS",
     "Contract",
     "DROP_REASONS",
-    "DropReason",
     "ExitCode",
-    "FRAME_CLASSES",
     "FrameKind",
     "LAYERS",
     "Overflow",
-    "PERFECT_TAINTS",
     "PLANES",
     "REJECT_REASONS",
-    "TAINT_DOMAINS",
     "Taint",
-    "VARIANTS",
     "VARIANT_PLANES",
 )
 
@@ -122,21 +116,6 @@ class Overflow(StrEnum):
     LATEST = "latest"
     REJECT = "reject"
 
-
-DropReason = Literal[
-    "overflow_oldest",
-    "overflow_newest",
-    "coalesced",
-    "sampled",
-    "deadline",
-    "link_loss",
-    "late",
-    "expired",
-    "epoch_unknown",
-    "closed",
-    "site_expired",
-    "ahead",
-]
 
 Contract = Literal[
     "at_most_once",
@@ -235,20 +214,6 @@ REJECT_REASONS: Final = (
     "owner",
     "graph",
 )
-VARIANTS: Final = (
-    "meta",
-    "payload",
-    "request",
-    "desired",
-    "reported",
-    "effective",
-    "ack",
-    "event",
-    "state",
-    "query_request",
-    "query_response",
-    "debug",
-)
 VARIANT_PLANES: Final[dict[str, tuple[str, ...]]] = {
     "meta": ("read", "state",),
     "payload": ("read", "state",),
@@ -263,75 +228,3 @@ VARIANT_PLANES: Final[dict[str, tuple[str, ...]]] = {
     "query_response": ("query",),
     "debug": ("debug",),
 }
-#: Frame kind -> class token of its subject ("" where that is the asker's inbox).
-FRAME_CLASSES: Final[dict[FrameKind, str]] = {
-    FrameKind.EVENT: "d",
-    FrameKind.WRITE: "w",
-    FrameKind.DEBUG: "x",
-    FrameKind.QUERY: "q",
-    FrameKind.ANSWER: "",
-    FrameKind.CHUNK: "",
-    FrameKind.CREDIT: "c",
-    FrameKind.ACK: "c",
-    FrameKind.KEY_PACKET: "k",
-    FrameKind.POLICY: "p",
-    FrameKind.HEARTBEAT: "h",
-    FrameKind.CONSENSUS: "r",
-    FrameKind.ENROL: "e",
-}
-#: Domain -> its values, the perfect one first.
-TAINT_DOMAINS: Final[dict[str, tuple[Taint, ...]]] = {
-    "time": (
-        Taint.TIME_PERFECT,
-        Taint.TIME_ESTIMATED,
-        Taint.TIME_REPAIRED,
-        Taint.TIME_PROCESSING,
-        Taint.TIME_UNKNOWN,
-    ),
-    "order": (
-        Taint.ORDER_STRICT,
-        Taint.ORDER_KEYED,
-        Taint.ORDER_RESEQUENCED,
-        Taint.ORDER_POSSIBLY_OUT_OF_ORDER,
-    ),
-    "delivery": (
-        Taint.DELIVERY_COMPLETE,
-        Taint.DELIVERY_SAMPLED,
-        Taint.DELIVERY_COALESCED,
-        Taint.DELIVERY_DROPPED,
-        Taint.DELIVERY_DUPLICATED,
-    ),
-    "determinism": (
-        Taint.DET_DETERMINISTIC,
-        Taint.DET_SEEDED_ENTROPY,
-        Taint.DET_PROCESSING_CLOCK,
-        Taint.DET_EXTERNAL_LOOKUP,
-        Taint.DET_NONREPLAYABLE,
-    ),
-    "scheduling": (
-        Taint.SCHED_READY,
-        Taint.SCHED_GATED,
-        Taint.SCHED_EXPIRED,
-    ),
-    "trust": (
-        Taint.TRUST_VERIFIED,
-        Taint.TRUST_UNVERIFIED,
-        Taint.TRUST_PLAINTEXT,
-        Taint.TRUST_MIXED_SOURCES,
-        Taint.TRUST_TAMPER_SUSPECT,
-    ),
-    "coherence": (
-        Taint.COHERENCE_STABLE,
-        Taint.COHERENCE_WRITE_PENDING,
-        Taint.COHERENCE_ECHO_UNMATCHED,
-        Taint.COHERENCE_STALE_REPORTED,
-        Taint.COHERENCE_CONFLICT,
-        Taint.COHERENCE_DRIFT,
-    ),
-    "lineage": (
-        Taint.LINEAGE_COMPLETE,
-        Taint.LINEAGE_TRUNCATED,
-    ),
-}
-PERFECT_TAINTS: Final = frozenset(values[0] for values in TAINT_DOMAINS.values())
-ABSORBING_TAINTS: Final = frozenset((Taint.DET_NONREPLAYABLE, Taint.TRUST_TAMPER_SUSPECT))

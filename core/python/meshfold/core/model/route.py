@@ -7,8 +7,9 @@ from functools import cached_property
 from typing import Any, Generic, Literal, TypeVar, get_args
 
 from meshfold._native import RouteBase
-from meshfold.core.errors import SchemaMismatch, WiringError
+from meshfold.core.errors import SchemaMismatch
 from meshfold.core.model.address import Address, escape_token
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.schema import Schema
 
 __all__ = ("Route", "Secrecy", "require_same_schema", "route")
@@ -128,10 +129,7 @@ def route(
     :raises WiringError: if a token is empty, reserved or too long, or if plane, layer, variant or secrecy is unknown or does
         not fit
     """
-    if secrecy not in get_args(Secrecy):
-        raise WiringError(
-            f"unknown secrecy {secrecy!r}", fix=f"use one of {', '.join(get_args(Secrecy))}", item="secrecy"
-        )
+    check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(owner, family, stream, plane=plane, layer=layer, variant=variant)
     return Route(address, schema, secrecy, shreddable)
 

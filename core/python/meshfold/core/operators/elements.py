@@ -5,18 +5,18 @@ They run in the engine. `graph.operators()` lists each with its counters. Closin
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
 
 from meshfold._native import now_ns
-from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.policy import overflow_rule
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
-from meshfold.core.operators.stage import Port, Stage
+from meshfold.core.operators.stage import Port, Stage, computed
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
@@ -31,21 +31,9 @@ _PROGRESS: Final = ("auto", "epoch", "seq", "time", "value")
 
 
 def capacitor(
-    graph: Kernel,
-    source: Route[T],
-    sink: Route[T],
-    *,
-    capacity: int = 1,
-    demand: Route[Any] | None = None,
-    immediate: bool = False,
-    overflow: str = "latest",
-    upstream: Route[int] | None = None,
-    rejected: Route[T] | None = None,
-    replay_latest: bool = True,
-    name: str | None = None,
-) -> Operator:
-    """See `Graph.capacitor`."""
-    require_same_schema(source, sink, "use one schema on both sides")
+    capacity: int, overflow: str, demand: Route[Any] | None, immediate: bool, **sides: Route[Any] | None
+) -> Stage:
+    """Return the stage of `Graph.capacitor`. Its `sides` are `upstream` and `rejected`."""
     config = {
         "capacity": capacity,
         "overflow": overflow_rule(overflow, _OVERFLOW),
@@ -53,57 +41,27 @@ def capacitor(
         "immediate": immediate,
     }
     ports = () if demand is None else (Port(1, demand),)
-    sides: dict[str, Route[Any]] = {}
-    if upstream is not None:
-        sides["upstream"] = upstream
-    if rejected is not None:
-        sides["rejected"] = rejected
-    stage = Stage("capacitor", config, ports, sides)
-    pipe: Pipeline[T] = Pipeline(graph, source, (stage,), replay=replay_latest, label="capacitor")
-    return pipe.into(sink, name=name)
+    return Stage("capacitor", config, ports, {side: r for side, r in sides.items() if r is not None})
 
 
 def resistor(
-    graph: Kernel,
-    source: Route[T],
-    sink: Route[T],
-    *,
-    gate: Callable[[T], bool] | Route[bool] | None = None,
-    release: Route[Any] | None = None,
-    repeat: Literal["once", "hold"] = "once",
-    replay_latest: bool = True,
-    name: str | None = None,
-) -> Operator:
-    """See `Graph.resistor`."""
-    require_same_schema(source, sink, "use one schema on both sides")
-    if repeat not in ("once", "hold"):
-        raise WiringError(f"unknown repeat {repeat!r}", fix="use 'once' or 'hold'", item="repeat")
-    pipe: Pipeline[Any] = Pipeline(graph, source, replay=replay_latest, label="resistor")
+    gate: Callable[[T], bool] | Route[bool] | None, release: Route[Any] | None, repeat: str
+) -> Iterator[Stage]:
+    """Yield the stages of `Graph.resistor`."""
+    check_choice("repeat", repeat, ("once", "hold"))
     ports: list[Port] = [] if release is None else [Port(1, release)]
     if isinstance(gate, Route):
         ports.append(Port(2, gate, replay=True))
     elif gate is not None:
-        pipe = pipe.filter(gate)
-    config = {"release": release is not None, "repeat": repeat == "hold"}
-    return pipe.stage(Stage("resistor", config, tuple(ports))).into(sink, name=name)
+        yield computed("filter", gate, "filter")
+    yield Stage("resistor", {"release": release is not None, "repeat": repeat == "hold"}, tuple(ports))
 
 
 def watchdog(
-    graph: Kernel,
-    reset_by: Route[Any],
-    output: Route[T],
-    *,
-    after: float,
-    clock: Route[Any] | None = None,
-    progress: Literal["auto", "epoch", "seq", "time", "value"] = "auto",
-    pulse: T | None = None,
-    name: str | None = None,
-) -> Operator:
-    """See `Graph.watchdog`."""
-    if progress not in _PROGRESS:
-        raise WiringError(
-            f"unknown progress {progress!r}", fix=f"use one of {', '.join(_PROGRESS)}", item="progress"
-        )
+    graph: Kernel, output: Route[T], after: float, clock: Route[Any] | None, progress: str, pulse: T | None
+) -> Stage:
+    """Return the stage of `Graph.watchdog`."""
+    check_choice("progress", progress, _PROGRESS)
     value: Any = pulse
     if value is None:
         value = "timeout" if output.schema.kind == "str" else b"timeout"
@@ -116,8 +74,7 @@ def watchdog(
         "since": now_ns(graph),
     }
     ports = () if clock is None else (Port(1, clock, replay=True),)
-    pipe: Pipeline[Any] = Pipeline(graph, reset_by, (Stage("watchdog", config, ports),), label="watchdog")
-    return pipe.into(output, name=name)
+    return Stage("watchdog", config, ports)
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +93,6 @@ class RateMatchedSensor(Generic[T]):
 
     def install(self, graph: Kernel) -> Operator:
         """Install it in a graph. Raises the same errors as `Graph.capacitor`."""
-        return capacitor(
-            graph, self.source, self.sink, capacity=self.capacity, demand=self.demand, overflow=self.mode
-        )
+        require_same_schema(self.source, self.sink, "use one schema on both sides")
+        stage = capacitor(self.capacity, self.mode, self.demand, immediate=False)
+        return Pipeline[T](graph, self.source, (stage,), replay=True, label="capacitor").into(self.sink)

@@ -22,14 +22,14 @@ from meshfold._native import (
 )
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
-from meshfold.core.kernel.edge import Edge, EdgeNote
+from meshfold.core.kernel.edge import Edge, EdgeNote, sum_counters
 from meshfold.core.operators.stage import Fold
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
     from meshfold.core.model.route import Route
 
-__all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator", "sum_counters")
+__all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator")
 
 #: For each stage of Python functions, the functions and how each is called.
 Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]
@@ -163,18 +163,3 @@ def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> N
         for fold, data in zip(folds, before, strict=True):
             fold.load(data)
         raise
-
-
-def sum_counters(rows: Sequence[EdgeCounters]) -> EdgeCounters:
-    """Return the sum of several counters."""
-    dropped: dict[str, int] = {}
-    for row in rows:
-        for reason, count in row.dropped.items():
-            dropped[reason] = dropped.get(reason, 0) + count
-    return EdgeCounters(
-        sum(row.offered for row in rows),
-        sum(row.delivered for row in rows),
-        dropped,
-        sum(row.pending for row in rows),
-        sum(row.replayed for row in rows),
-    )

@@ -192,12 +192,7 @@ def computed(
     if isinstance(f, Expr):
         return Stage(kind, {"expr": f.form})
     if isinstance(f, Aggregate):
-        config: dict[str, Any] = {"aggregate": f.form}
-        if f.size is not None:
-            config["size"] = f.size
-        if keys_max is not None:
-            config["keys_max"] = keys_max
-        return Stage("rolling", config)
+        return Stage("rolling", {"aggregate": f.form, "size": f.size, "keys_max": keys_max})
     if not callable(f):
         raise WiringError(f"{f!r} cannot be called", fix="use a function or an expression", item=kind)
     return Stage("foreign", {"way": way}, function=f)

@@ -7,7 +7,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.iteration import Readable, Wake
-from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_capacity
 
 if TYPE_CHECKING:
     from meshfold.core.operators.operator import Operator
@@ -28,12 +28,8 @@ class ValueStream(Readable[T], Generic[T]):
     """
 
     def __init__(self, capacity: int) -> None:
-        if capacity < 1:
-            raise WiringError(
-                f"a stream cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
-            )
         self._values: deque[T] = deque()
-        self._capacity = capacity
+        self._capacity = check_capacity(capacity, "stream")
         self._changed = threading.Condition()
         self.wake = Wake()
         self._operator: Operator | None = None

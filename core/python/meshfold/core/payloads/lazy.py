@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, get_args
 
 from meshfold._native import publish_reference, wall_ns
 from meshfold.core.errors import PayloadDamaged, PayloadGone, TooLarge, WiringError, WouldBlock
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.payloads.cache import SharedFetch
@@ -35,7 +36,6 @@ __all__ = ("LazyPayloadSource", "OpenedPayload", "PayloadDemand", "PayloadPlane"
 
 T = TypeVar("T")
 PayloadRetention = Literal["inline", "separate_store", "external_store", "non_replayable"]
-_RETENTIONS: Final = ("inline", "separate_store", "external_store", "non_replayable")
 #: Largest number of sources of one route. A further source replaces the oldest.
 SOURCES_MAX: Final = 4096
 
@@ -78,12 +78,7 @@ class PayloadPolicy:
     timeout: float = 30.0
 
     def __post_init__(self) -> None:
-        if self.retention not in _RETENTIONS:
-            raise WiringError(
-                f"unknown retention {self.retention!r}",
-                fix=f"use one of {', '.join(_RETENTIONS)}",
-                item="retention",
-            )
+        check_choice("retention", self.retention, get_args(PayloadRetention))
         if (self.retention == "separate_store") != (self.store is not None):
             raise WiringError(
                 "the retention separate_store needs a store, and the others have none",
@@ -170,9 +165,7 @@ class PayloadPlane:
         self._open = 0
         self._open_bytes = 0
         self._number = 0
-        self._count = dict.fromkeys(
-            ("opens", "fetches", "hits", "shared", "bytes", "waits", "gone", "damaged"), 0
-        )
+        self._count: Counter[str] = Counter()
 
     def publish(self, graph: Kernel, source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[Any]:
         """Publish an event with a lazy payload; see `Payloads.publish`."""

@@ -1,7 +1,5 @@
 """The query plane: typed queries about a graph, called directly or sent to a route."""
 
-from meshfold.core.query.answers import ANSWERS as ANSWERS
-from meshfold.core.query.answers import answer as answer
 from meshfold.core.query.commands import COMMANDS as COMMANDS
 from meshfold.core.query.commands import (
     Audit,
@@ -26,7 +24,7 @@ from meshfold.core.query.commands import (
     Writers,
     command_of,
 )
-from meshfold.core.query.route_audit import RouteAudit, RouteWriter
+from meshfold.core.query.route_audit import RouteAudit
 from meshfold.core.query.rows import (
     Answer,
     AuditRow,
@@ -79,7 +77,6 @@ __all__ = (
     "Request",
     "RouteAudit",
     "RouteRow",
-    "RouteWriter",
     "Row",
     "Shadow",
     "ShadowRow",

@@ -6,7 +6,9 @@ reader may see: a route without META_READ does not exist for the reader.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -98,10 +100,7 @@ def _route_row(features: Features, r: Route[Any], edges: list[Any], sinks: dict[
 
 def _sinks(features: Features) -> dict[str, int]:
     """Return the number of operators and connections that write each route."""
-    found: dict[str, int] = {}
-    for _, _, target in _writes(features):
-        found[target.address] = found.get(target.address, 0) + 1
-    return found
+    return Counter(target.address for _, _, target in _writes(features))
 
 
 def _writes(features: Features) -> Iterator[tuple[str, str, Route[Any]]]:
@@ -317,25 +316,10 @@ def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
             continue
         yield f"{r.address} 0", say.CreditRow(r.text, room_for(features.kernel, r))
         for place, info in enumerate(windows.get(r.text, ()), 1):
-            yield (
-                f"{r.address} {place:06d}",
-                say.EdgeCreditRow(
-                    r.text,
-                    info.name,
-                    info.authority,
-                    info.unit,
-                    info.capacity,
-                    info.available,
-                    info.available_bytes,
-                    info.gate,
-                    info.granted,
-                    info.spent,
-                    info.on_the_way,
-                    info.waiting,
-                    info.waits,
-                    info.rejected,
-                ),
-            )
+            figures = asdict(info)
+            figures["edge"] = figures.pop("name")
+            del figures["bytes_max"]
+            yield f"{r.address} {place:06d}", say.EdgeCreditRow(**figures)
 
 
 def shadow(features: Features, sight: Sight, q: ask.Shadow) -> Keyed:
@@ -438,21 +422,8 @@ def explain_join(features: Features, sight: Sight, q: ask.ExplainJoin) -> Keyed:
             item="join",
         )
     for record in shown:
-        told = record.explain(features.kernel)
-        yield (
-            told.name,
-            say.JoinRow(
-                told.name,
-                told.kind,
-                told.reason,
-                list(told.routes),
-                bool(record.operators),
-                told.items,
-                told.largest_partition_size,
-                told.hot_key_frequency,
-                told.skew,
-            ),
-        )
+        figures = asdict(record.explain(features.kernel)) | {"runs": bool(record.operators)}
+        yield record.name, msgspec.convert(figures, say.JoinRow)
 
 
 def open_payload(features: Features, sight: Sight, q: ask.OpenPayload) -> Keyed:
@@ -477,7 +448,7 @@ def open_payload(features: Features, sight: Sight, q: ask.OpenPayload) -> Keyed:
 def audit(features: Features, sight: Sight, q: ask.Audit) -> Keyed:
     """Yield the audit entries about routes for which the reader has DEBUG_READ."""
     sight.require_any(Action.DEBUG_READ)
-    for entry in sight.entries(q.since):
+    for entry in features.access.entries(q.since):
         if entry.address is None or sight.sees(Action.DEBUG_READ, entry.address):
             yield _number(entry.number), say.AuditRow.of(entry)
 

@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
 
 __all__ = (
     "COMMANDS",
@@ -212,11 +213,8 @@ def command_of(name: str, fields: dict[str, Any]) -> Command:
 
     :raises WiringError: for an unknown command or field, or a missing one
     """
-    kind = COMMANDS.get(name)
-    if kind is None:
-        raise WiringError(
-            f"unknown query {name[:60]!r}", fix=f"use one of {', '.join(COMMANDS)}", item="query"
-        )
+    check_choice("query", name, COMMANDS)
+    kind = COMMANDS[name]
     try:
         return msgspec.convert({"command": name, **fields}, kind)  # type: ignore[no-any-return]
     except msgspec.ValidationError as error:

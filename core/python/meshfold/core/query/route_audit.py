@@ -16,19 +16,7 @@ from meshfold.core.query.rows import WriterRow
 if TYPE_CHECKING:
     from meshfold.core.features import Features
 
-__all__ = ("RouteAudit", "RouteWriter", "audit_of")
-
-
-@dataclass(frozen=True, slots=True)
-class RouteWriter:
-    """A writer of a route: `publish` of this graph, an operator, a connection, or a `remote` producer.
-
-    :param last: the last event number of the writer; for operators and connections, that of the route
-    """
-
-    name: str
-    kind: str
-    last: int
+__all__ = ("RouteAudit", "audit_of")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +29,7 @@ class RouteAudit:
     """
 
     route: str
-    writers: tuple[RouteWriter, ...]
+    writers: tuple[WriterRow, ...]
     readers: tuple[EdgeInfo, ...]
     requests: tuple[str, ...]
     taints: TaintBound
@@ -52,11 +40,11 @@ class RouteAudit:
 def audit_of(features: Features, r: Route[Any]) -> RouteAudit:
     """Return the audit of a route; see `Graph.route_audit`."""
     declare(features.kernel, r)
-    rows = ask(features, OwnerSight(features.access), "writers", 1000, "", {"route": r.address}).rows
+    rows = ask(features, OwnerSight(), "writers", 1000, "", {"route": r.address}).rows
     bindings = [shadow.binding for shadow in features.writes.shadows()]
     return RouteAudit(
         r.text,
-        tuple(RouteWriter(row.name, row.kind, row.last) for row in rows if isinstance(row, WriterRow)),
+        tuple(row for row in rows if isinstance(row, WriterRow)),
         tuple(edge for edge in edges(features.kernel) if edge.route == r),
         tuple(
             binding.request.text

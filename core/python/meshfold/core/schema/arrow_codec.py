@@ -7,6 +7,7 @@ completely afterwards.
 
 from __future__ import annotations
 
+from itertools import accumulate
 from typing import Any
 
 from meshfold.core.errors import SchemaMismatch
@@ -102,21 +103,8 @@ def _texts(value: Any) -> Any:
 
 
 def from_shape(shape: dict[str, Any]) -> ArrowCodec:
-    """Make a codec from `ArrowCodec.shape`.
-
-    :raises SchemaMismatch: if the shape is not valid
-    """
-    try:
-        codec = ArrowCodec(pa.schema([field_of(row) for row in shape["fields"]]))
-    except UNFIT as error:
-        raise SchemaMismatch(
-            f"not the shape of an arrow schema: {said(error)}", expected="fields", found=str(shape)[:80]
-        ) from None
-    if codec.shape != shape:
-        raise SchemaMismatch(
-            "the Arrow schema reads back differently", expected=str(shape)[:80], found=str(codec.shape)[:80]
-        )
-    return codec
+    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
+    return ArrowCodec(pa.schema([field_of(row) for row in shape["fields"]]))
 
 
 def _batches(value: Any) -> list[Any]:
@@ -203,9 +191,7 @@ def _refuse_nulls(column: Any, field: Any) -> None:
 
 
 def _joined(messages: list[bytes]) -> Rows:
-    offsets = [0]
-    for message in messages:
-        offsets.append(offsets[-1] + len(message))
+    offsets = [0, *accumulate(map(len, messages))]
     return b"".join(messages), memoryview(pa.array(offsets, pa.int64()).buffers()[1]).cast("q")
 
 

@@ -5,7 +5,7 @@ Types whose values need more than the batch itself are not supported: dictionari
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
 from typing import Any, Final
 
 from meshfold.core.errors import SchemaMismatch
@@ -19,26 +19,7 @@ except ImportError:
 __all__ = ("field_document", "field_of")
 
 DEPTH_MAX: Final = 32
-_PLAIN: Final[dict[str, Callable[[], Any]]] = {
-    "bool": pa.bool_,
-    "int8": pa.int8,
-    "int16": pa.int16,
-    "int32": pa.int32,
-    "int64": pa.int64,
-    "uint8": pa.uint8,
-    "uint16": pa.uint16,
-    "uint32": pa.uint32,
-    "uint64": pa.uint64,
-    "halffloat": pa.float16,
-    "float": pa.float32,
-    "double": pa.float64,
-    "string": pa.string,
-    "large_string": pa.large_string,
-    "binary": pa.binary,
-    "large_binary": pa.large_binary,
-    "date32[day]": pa.date32,
-    "date64[ms]": pa.date64,
-}
+_PLAIN: Final = re.compile(r"bool|u?int\d+|(half)?float|double|(large_)?(string|binary)|date\d+\[\w+\]")
 _LISTS: Final = {"list": pa.list_, "large_list": pa.large_list}
 
 
@@ -55,7 +36,7 @@ def _document(type_: Any, depth: int) -> Any:
     text = str(type_)
     if depth > DEPTH_MAX:
         raise _refused(text, f"nested deeper than {DEPTH_MAX}")
-    if text in _PLAIN:
+    if _PLAIN.fullmatch(text):
         return text
     if kinds.is_timestamp(type_):
         return {"timestamp": type_.unit, "zone": type_.tz}
@@ -99,7 +80,7 @@ def field_of(document: dict[str, Any]) -> Any:
 
 def _type(node: Any) -> Any:
     if isinstance(node, str):
-        return _PLAIN[node]()
+        return pa.type_for_alias(node)
     if "timestamp" in node:
         return pa.timestamp(node["timestamp"], node["zone"])
     if "time" in node:

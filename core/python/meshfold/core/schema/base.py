@@ -27,11 +27,11 @@ __all__ = ("Schema",)
 
 T = TypeVar("T")
 Old = TypeVar("Old")
+Result = TypeVar("Result")
 # The class has methods named like these types, which shadow them in its body.
 Text: TypeAlias = str
 Bytes: TypeAlias = bytes
 Integer: TypeAlias = int
-Boolean: TypeAlias = bool
 Compress = Literal["never", "safe"]
 MergeRule = Literal["last_writer", "max", "union", "counter"]
 
@@ -170,10 +170,7 @@ class Schema(Generic[T]):
         from meshfold.core.schema.protobuf_codec import ProtobufCodec
 
         codec = ProtobufCodec(of)
-        made: Schema[Any] = Schema(
-            "protobuf", name=name or codec.name, version=version, compress=compress, codec=codec
-        )
-        return made
+        return Schema("protobuf", name=name or codec.name, version=version, compress=compress, codec=codec)
 
     @classmethod
     def numpy(
@@ -194,10 +191,7 @@ class Schema(Generic[T]):
         from meshfold.core.schema.numpy_codec import NumpyCodec
 
         codec = NumpyCodec(dtype, shape)
-        made: Schema[Any] = Schema(
-            "numpy", name=name or codec.name, version=version, compress=compress, codec=codec
-        )
-        return made
+        return Schema("numpy", name=name or codec.name, version=version, compress=compress, codec=codec)
 
     @classmethod
     def arrow(
@@ -357,20 +351,18 @@ class Schema(Generic[T]):
         :raises EncodeError: if one of the values does not fit
         """
         if self.codec is not None:
-            return cast("Rows | None", self._guard(self.codec.rows, values, where))
+            return self._guard(self.codec.rows, values, where)
         if hasattr(values, "__arrow_c_array__") or hasattr(values, "__arrow_c_stream__"):
             from meshfold.core.schema.arrow_codec import scalar_rows as arrow_rows
 
-            return cast("Rows | None", self._guard(lambda given: arrow_rows(self.kind, given), values, where))
+            return self._guard(lambda given: arrow_rows(self.kind, given), values, where)
         if type(values).__module__.partition(".")[0] == "numpy":
             from meshfold.core.schema.numpy_codec import scalar_rows
 
-            return cast(
-                "Rows | None", self._guard(lambda given: scalar_rows(self.kind, given), values, where)
-            )
+            return self._guard(lambda given: scalar_rows(self.kind, given), values, where)
         return None
 
-    def _guard(self, call: Callable[[Any], Any], value: Any, where: Text) -> Any:
+    def _guard(self, call: Callable[[Any], Result], value: Any, where: Text) -> Result:
         try:
             return call(value)
         except MeshfoldError:

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from importlib import import_module
+from typing import Annotated, Any, Final
 
+import msgspec
 from meshfold.core.errors import EncodeError, SchemaMismatch
-from meshfold.core.schema.codec import SCALARS, Codec, Rows, finite
+from meshfold.core.schema.codec import SCALARS, UNFIT, Codec, Rows, finite, said
 
 __all__ = ("read_descriptor",)
 
-_KEYS: Final = frozenset(("kind", "name", "version", "unit", "shape", "merge"))
 _FAMILIES: Final = ("json", "protobuf", "numpy", "arrow")
 NAME_CHARACTERS_MAX: Final = 256
+
+
+class _Descriptor(msgspec.Struct, forbid_unknown_fields=True):
+    kind: str
+    name: Annotated[str, msgspec.Meta(max_length=NAME_CHARACTERS_MAX)]
+    version: int
+    unit: str | None = None
+    shape: dict[str, Any] = {}
+    merge: Any = None
 
 
 def read_descriptor(descriptor: Any) -> dict[str, Any]:
@@ -19,33 +29,16 @@ def read_descriptor(descriptor: Any) -> dict[str, Any]:
 
     :raises SchemaMismatch: if `descriptor` is not valid
     """
-    if not isinstance(descriptor, dict) or not descriptor.keys() <= _KEYS:
+    try:
+        fields = msgspec.structs.asdict(msgspec.convert(descriptor, _Descriptor))
+    except (msgspec.ValidationError, UnicodeError):
+        raise _refused(descriptor) from None
+    kind, shape = fields["kind"], fields.pop("shape")
+    if kind in _FAMILIES:
+        return fields | {"codec": _codec(kind, fields["name"], shape)}
+    if kind not in SCALARS.values() or shape:
         raise _refused(descriptor)
-    kind: Any = descriptor.get("kind")
-    name: Any = descriptor.get("name")
-    version: Any = descriptor.get("version")
-    unit: Any = descriptor.get("unit")
-    shape: Any = descriptor.get("shape", {})
-    fits = (
-        isinstance(name, str)
-        and len(name) <= NAME_CHARACTERS_MAX
-        and isinstance(version, int)
-        and not isinstance(version, bool)
-        and (unit is None or isinstance(unit, str))
-        and isinstance(shape, dict)
-    )
-    known = isinstance(kind, str) and kind in (*SCALARS.values(), *_FAMILIES)
-    if not fits or not known or (kind in SCALARS.values() and shape):
-        raise _refused(descriptor)
-    codec = _codec(kind, name, shape) if kind in _FAMILIES else None
-    return {
-        "kind": kind,
-        "name": name,
-        "unit": unit,
-        "version": version,
-        "codec": codec,
-        "merge": descriptor.get("merge"),
-    }
+    return fields
 
 
 def _refused(descriptor: Any) -> SchemaMismatch:
@@ -60,21 +53,23 @@ def _codec(kind: str, name: str, shape: dict[str, Any]) -> Codec:
 
         return untyped_json(shape)
     try:
-        if kind == "protobuf":
-            from meshfold.core.schema.protobuf_codec import rebuild
-
-            return rebuild(shape)
-        if kind == "numpy":
-            from meshfold.core.schema.numpy_codec import from_shape as numpy_shape
-
-            return numpy_shape(shape)
-        from meshfold.core.schema.arrow_codec import from_shape as arrow_shape
-
-        return arrow_shape(shape)
+        codec: Codec = import_module(f"meshfold.core.schema.{kind}_codec").from_shape(shape)
     except SchemaMismatch as error:
         if error.fields.get("found") != "nothing":
             raise
         return _Absent(name, shape, error)
+    except UNFIT as error:
+        raise SchemaMismatch(
+            f"not the shape of a schema of {kind}: {said(error)}", expected=kind, found=str(shape)[:80]
+        ) from None
+    if codec.shape != shape:
+        raise SchemaMismatch(
+            f"the shape of {name} cannot be rebuilt here",
+            fix="declare the schema with its own type",
+            expected=str(shape)[:80],
+            found=str(codec.shape)[:80],
+        )
+    return codec
 
 
 class _Absent:

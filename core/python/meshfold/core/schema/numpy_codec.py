@@ -6,11 +6,12 @@ Decoding refuses values that would make NumPy fail later: bools other than 0 and
 
 from __future__ import annotations
 
+import math
 import sys
 from typing import Any, Final
 
 from meshfold.core.errors import SchemaMismatch
-from meshfold.core.schema.codec import UNFIT, VALUE_BYTES_MAX, Rows, finite, missing, said
+from meshfold.core.schema.codec import VALUE_BYTES_MAX, Rows, finite, missing, said
 
 try:
     import numpy
@@ -31,11 +32,8 @@ class NumpyCodec:
         self.dtype = _dtype(dtype)
         self.axes = _axes(shape)
         self._free = bool(self.axes) and self.axes[0] is None
-        count = 1
-        for length in self.axes:
-            count *= length if length is not None else 1
         #: size of one value in bytes; if the first axis has any length, of one step on it
-        self.width = count * self.dtype.itemsize
+        self.width = math.prod(length or 1 for length in self.axes) * self.dtype.itemsize
         if self.width > VALUE_BYTES_MAX:
             raise SchemaMismatch(
                 f"arrays of {self.width} bytes",
@@ -171,8 +169,7 @@ def _unfit(dtype: Any) -> str:
             field, at = dtype.fields[name][:2]
             if at != offset:
                 return "padding between fields; numpy.lib.recfunctions.repack_fields removes it"
-            base = field.base if field.subdtype is not None else field
-            if why := _unfit(base):
+            if why := _unfit(field.base):
                 return f"field {name}: {why}"
             offset += field.itemsize
         return "" if offset == dtype.itemsize else "padding at its end"
@@ -214,35 +211,21 @@ def _described(dtype: Any) -> Any:
 
 
 def from_shape(shape: dict[str, Any]) -> NumpyCodec:
-    """Make a codec from `NumpyCodec.shape`.
-
-    :raises SchemaMismatch: if the shape is not valid
-    """
+    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
 
     def dtype(node: Any) -> Any:
         if isinstance(node, str):
             return node
         return [(row[0], dtype(row[1]), *(tuple(axes) for axes in row[2:])) for row in node]
 
-    try:
-        codec = NumpyCodec(dtype(shape["dtype"]), tuple(shape["shape"]))
-    except UNFIT as error:
-        raise SchemaMismatch(
-            f"not the shape of a numpy schema: {said(error)}", expected="dtype, shape", found=str(shape)[:80]
-        ) from None
-    if codec.shape != shape:
-        raise SchemaMismatch(
-            "the dtype reads back differently", expected=str(shape)[:80], found=str(codec.shape)[:80]
-        )
-    return codec
+    return NumpyCodec(dtype(shape["dtype"]), tuple(shape["shape"]))
 
 
 def _checks(dtype: Any, path: tuple[str, ...] = ()) -> Any:
     """Return the checks for the fields of a dtype, as (path of names, function)."""
     if dtype.names is not None:
         for name in dtype.names:
-            field = dtype.fields[name][0]
-            yield from _checks(field.base if field.subdtype is not None else field, (*path, name))
+            yield from _checks(dtype[name].base, (*path, name))
     elif dtype.kind == "b":
         yield path, _check_booleans
     elif dtype.kind == "U":

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final, cast
 
 from meshfold.core.errors import SchemaMismatch
-from meshfold.core.schema.codec import UNFIT, Rows, finite, missing, said
+from meshfold.core.schema.codec import Rows, finite, missing
 
 try:
     from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
@@ -18,7 +18,7 @@ try:
 except ImportError:
     raise missing("google.protobuf", "a protobuf schema") from None
 
-__all__ = ("ProtobufCodec", "rebuild")
+__all__ = ("ProtobufCodec", "from_shape")
 
 #: Largest number of message types in one schema. Typical ones have fewer than a hundred.
 TYPES_MAX: Final = 1024
@@ -110,30 +110,11 @@ def _shape(root: Descriptor) -> dict[str, Any]:
     return {"message": root.full_name, "types": dict(sorted(types.items()))}
 
 
-def rebuild(shape: dict[str, Any]) -> ProtobufCodec:
-    """Make a codec from a descriptor, without the generated class.
-
-    :raises SchemaMismatch: if the descriptor does not describe a message
-    """
-    try:
-        pool = descriptor_pool.DescriptorPool()
-        pool.Add(_file(shape))
-        found = pool.FindMessageTypeByName(shape["message"])
-        codec = ProtobufCodec(message_factory.GetMessageClass(found))
-    except UNFIT as error:
-        raise SchemaMismatch(
-            f"not the shape of a protobuf message: {said(error)}",
-            expected="message, types",
-            found=str(shape)[:80],
-        ) from None
-    if codec.shape != shape:
-        raise SchemaMismatch(
-            f"the shape of {codec.name} cannot be rebuilt here",
-            fix="use the generated class",
-            expected=str(shape)[:80],
-            found=str(codec.shape)[:80],
-        )
-    return codec
+def from_shape(shape: dict[str, Any]) -> ProtobufCodec:
+    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(_file(shape))
+    return ProtobufCodec(message_factory.GetMessageClass(pool.FindMessageTypeByName(shape["message"])))
 
 
 def _file(shape: dict[str, Any]) -> Any:

@@ -7,6 +7,7 @@ from collections import deque
 from typing import Generic, TypeVar
 
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_capacity
 
 __all__ = ("BoundedRingBuffer", "DoubleBuffer", "SequenceCounter")
 
@@ -20,11 +21,7 @@ class BoundedRingBuffer(Generic[T]):
     """
 
     def __init__(self, capacity: int) -> None:
-        if capacity < 1:
-            raise WiringError(
-                f"a ring buffer cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
-            )
-        self._items: deque[T] = deque(maxlen=capacity)
+        self._items: deque[T] = deque(maxlen=check_capacity(capacity, "ring buffer"))
         self._lock = threading.Lock()
         #: Number of items that were replaced before they were taken.
         self.overwritten = 0

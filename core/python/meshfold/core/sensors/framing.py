@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import binascii
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -67,12 +68,7 @@ class DelimitedMessageBuffer:
 
 def crc16(data: bytes) -> int:
     """Return the CRC-16/CCITT-FALSE checksum: polynomial 0x1021, initial value 0xFFFF, not reflected."""
-    crc = 0xFFFF
-    for byte in data:
-        crc ^= byte << 8
-        for _ in range(8):
-            crc = (crc << 1 ^ 0x1021) & 0xFFFF if crc & 0x8000 else crc << 1
-    return crc
+    return binascii.crc_hqx(data, 0xFFFF)
 
 
 class FrameAssembler:

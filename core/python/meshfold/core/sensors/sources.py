@@ -36,11 +36,9 @@ class LocalSensorSource(Generic[T]):
         health: SensorHealthWatchdog | None = None,
         clock: Sleeper | None = None,
     ) -> None:
-        self._graph = graph
-        self._route = route
+        self._source = ReactiveSensorSource(graph, route, health=health)
         self._read = read
         self._retry = RetryLoop(retry or BackoffPolicy(), clock)
-        self._health = health
 
     @property
     def failures(self) -> int:
@@ -54,10 +52,7 @@ class LocalSensorSource(Generic[T]):
         :raises Exception: the error of the last attempt; nothing was published
         :raises EncodeError: if the sample does not fit the route; nothing was published
         """
-        event = self._graph.publish(self._route, self._retry.call(self._read), **envelope)
-        if self._health is not None:
-            self._health.beat()
-        return event
+        return self._source.emit(self._retry.call(self._read), **envelope)
 
 
 class ReactiveSensorSource(Generic[T]):

@@ -6,6 +6,7 @@ They work on routes. If the mesh carries one of the routes to another node, the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from meshfold.core.errors import WiringError
@@ -48,14 +49,11 @@ class Shapes:
             installed
         """
         _some(sinks, "sinks")
-        edges: list[Edge] = []
-        try:
-            for sink in sinks:
-                edges.append(connect(self._graph, self._settings, source, sink, None))  # noqa: PERF401 - a failure closes them
-        except BaseException:
-            for edge in edges:
-                edge.close()
-            raise
+        with ExitStack() as undo:
+            edges = [
+                undo.enter_context(connect(self._graph, self._settings, source, to, None)) for to in sinks
+            ]
+            undo.pop_all()
         return edges
 
     def tee(self, source: Route[T], side: Callable[[Any], Any], *, capacity: int = 1024) -> Edge:

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar
 
 from meshfold._native import EventLogBase, attach_queue, derive_all
 from meshfold.core.concurrency.closing import Closing
-from meshfold.core.errors import SchemaMismatch, StoreUnavailable
+from meshfold.core.errors import StoreUnavailable
 from meshfold.core.kernel.edge import Edge
 from meshfold.core.kernel.failures import report_failure
 from meshfold.core.model.event import Event
-from meshfold.core.model.route import Route
+from meshfold.core.model.route import Route, require_same_schema
 
 if TYPE_CHECKING:
     from meshfold._native import Queue
@@ -115,14 +115,7 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         :raises SchemaMismatch: if an event has another schema
         """
         for event in events:
-            if event.route.schema.id != self.route.schema.id:
-                raise SchemaMismatch(
-                    f"the log of {self.route.text} cannot store events of {event.route.text}",
-                    fix="use a log with the schema of the events",
-                    route=event.route.text,
-                    expected=self.route.schema.name,
-                    found=event.route.schema.name,
-                )
+            require_same_schema(event.route, self.route, "use a log with the schema of the events")
         return self.append_events(events)
 
     def records(self, start: int = 1, stop: int | None = None) -> Iterator[tuple[int, Event[T]]]:
@@ -177,14 +170,8 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         """
         origin = source or self.route
         for r in (origin, committed):
-            if r is not None and r.schema.id != self.route.schema.id:
-                raise SchemaMismatch(
-                    f"the log has the schema {self.route.schema.name}, but {r.text} has {r.schema.name}",
-                    fix="use a log with the schema of the route",
-                    route=r.text,
-                    expected=self.route.schema.name,
-                    found=r.schema.name,
-                )
+            if r is not None:
+                require_same_schema(r, self.route, "use a log with the schema of the route")
         return Appender(self, graph, origin, committed)
 
 

@@ -18,8 +18,8 @@ from meshfold.core.kernel.edge import Edge
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route, route
 from meshfold.core.schema import Schema
-from meshfold.core.writes.guarded_write import GuardedWrite, RetryPolicy
-from meshfold.core.writes.kept import Kept, KeptWrites
+from meshfold.core.writes.guarded_write import GuardedWrite, epoch_after
+from meshfold.core.writes.kept import KeptWrites
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
@@ -79,20 +79,16 @@ class Scheduler:
                     fix="call keep() before the first guarded write",
                     item="store",
                 )
-            found = kept.load(self._graph, {r.addr.tag: r for r in routes})
-            for number, was, at in found:
-                self._pending.append(_restored(number, was, at))
-                self._number = max(self._number, number)
+            self._pending = kept.load(self._graph, {r.addr.tag: r for r in routes})
+            self._number = max([self._number, *(write.number for write in self._pending)])
             self.epoch = max(self.epoch, kept.epoch)
             self._kept = kept
-        return len(found)
+        return len(self._pending)
 
     def put(self, target: Route[T], value: T, **guards: Any) -> GuardedWrite[T]:
         """Add a write; see `Writes.publish`."""
         target.encode_value(value)
-        ack, after = guards.get("ack_route"), guards.get("after_ack")
-        retry: RetryPolicy = guards.get("retry") or RetryPolicy.never()
-        if retry.max_attempts > 1 and ack is None:
+        if guards["retry"].max_attempts > 1 and guards["ack_route"] is None:
             raise WiringError(
                 "a write with several attempts needs an acknowledgement route",
                 fix="pass ack_route=",
@@ -107,23 +103,8 @@ class Scheduler:
                     capacity=PENDING_MAX,
                 )
             self._number += 1
-            write = GuardedWrite(
-                number=self._number,
-                target=target,
-                value=value,
-                not_before_epoch=guards.get("not_before_epoch") or 0,
-                not_before=guards.get("not_before"),
-                watermark=guards.get("watermark"),
-                after_ack=after,
-                ack_route=ack,
-                needs_credit=bool(guards.get("needs_credit")),
-                expires_at_epoch=guards.get("expires_at_epoch"),
-                retry=retry,
-                dead_letter=guards.get("dead_letter"),
-                parents=[p if isinstance(p, str) else p.id for p in guards.get("parents") or ()],
-                baseline=self._mark(ack),
-                after_baseline=self._mark(after),
-            )
+            ack, after = self._mark(guards["ack_route"]), self._mark(guards["after_ack"])
+            write = GuardedWrite(self._number, target, value, baseline=ack, after_baseline=after, **guards)
             self._note([(write, False)], [])
             self._pending.append(write)
             return write
@@ -184,14 +165,7 @@ class Scheduler:
         :raises WiringError: if the number is not greater than the last one
         """
         with self._lock:
-            now = self.epoch + 1 if epoch is None else epoch
-            if now <= self.epoch:
-                raise WiringError(
-                    f"epoch {now} is not after {self.epoch}",
-                    fix=f"use a number above {self.epoch}",
-                    item="epoch",
-                )
-            self.epoch = now
+            now = self.epoch = epoch_after(self.epoch, epoch)
             before = dict(self._ended)
             sent: list[Event[Any]] = []
             done: list[int] = []
@@ -282,32 +256,6 @@ class Scheduler:
                 self.run(event.value)
 
         return self._graph.observe(epochs, run)
-
-
-def _restored(number: int, was: Kept, at: dict[str, Any]) -> GuardedWrite[Any]:
-    """Return a write from its stored form."""
-    target: Route[Any] = at["target"]
-    return GuardedWrite(
-        number=number,
-        target=target,
-        value=target.decode_value(was.value),
-        not_before_epoch=was.not_before_epoch,
-        not_before=was.not_before,
-        watermark=None if was.watermark is None else (at["watermark"], was.watermark[2]),
-        after_ack=at["after_ack"],
-        ack_route=at["ack_route"],
-        needs_credit=was.needs_credit,
-        expires_at_epoch=was.expires_at_epoch,
-        retry=RetryPolicy(**was.retry),
-        dead_letter=at["dead_letter"],
-        parents=was.parents,
-        baseline=was.baseline,
-        after_baseline=was.after_baseline,
-        attempts=was.attempts,
-        last_epoch=was.last_epoch,
-        last_time=was.last_time,
-        repeated=was.sending,
-    )
 
 
 def debug_route(target: Route[Any]) -> Route[dict[str, Any]]:

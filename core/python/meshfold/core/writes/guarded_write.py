@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from meshfold.core.model.event import Event
     from meshfold.core.model.route import Route
 
-__all__ = ("GuardedWrite", "RetryPolicy")
+__all__ = ("GuardedWrite", "RetryPolicy", "epoch_after")
 
 T = TypeVar("T")
 
@@ -106,3 +106,12 @@ class GuardedWrite(Generic[T]):
     sent: Event[T] | None = None
     #: whether it may have been published before a restart
     repeated: bool = False
+
+
+def epoch_after(last: int, wanted: int | None) -> int:
+    """Return `wanted`, or the epoch after `last` if it is None. Raises WiringError unless it is after `last`."""
+    if wanted is not None and wanted <= last:
+        raise WiringError(
+            f"epoch {wanted} is not after {last}", fix=f"use a number above {last}", item="epoch"
+        )
+    return last + 1 if wanted is None else wanted

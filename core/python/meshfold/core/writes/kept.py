@@ -6,7 +6,8 @@ this mark after a crash is published again, tainted DELIVERY_DUPLICATED, because
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -15,15 +16,17 @@ from meshfold.core.errors import SchemaMismatch, StoreDamaged, WiringError
 from meshfold.core.model.address import Address
 from meshfold.core.model.route import Route
 from meshfold.core.stores.keyspace import Keyspace
+from meshfold.core.writes.guarded_write import GuardedWrite, RetryPolicy
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
-    from meshfold.core.writes.guarded_write import GuardedWrite
 
-__all__ = ("Kept", "KeptWrites")
+__all__ = ("KeptWrites",)
 
 _VERSION: Final = 1
 _Mark = tuple[bytes, bytes, int]
+#: Fields with a route, which is stored as its address and the id of its schema.
+_ROUTES: Final = ("target", "after_ack", "ack_route", "dead_letter")
 
 
 class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -39,7 +42,7 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ack_route: tuple[str, bytes] | None
     needs_credit: bool
     expires_at_epoch: int | None
-    retry: dict[str, Any]
+    retry: RetryPolicy
     dead_letter: tuple[str, bytes] | None
     parents: list[str]
     baseline: _Mark | None
@@ -75,16 +78,14 @@ class KeptWrites:
                 change.delete(("write", number))
             change.put("epoch", epoch.to_bytes(8, "big"))
 
-    def load(
-        self, graph: GraphBase, routes: Mapping[bytes, Route[Any]]
-    ) -> list[tuple[int, Kept, dict[str, Any]]]:
-        """Return all stored writes in order: the number, the stored form, and the routes by the name of their field.
+    def load(self, graph: GraphBase, routes: Mapping[bytes, Route[Any]]) -> list[GuardedWrite[Any]]:
+        """Return all stored writes in the order of their numbers.
 
         :raises WiringError: if a route is unknown; the store is unchanged
         :raises SchemaMismatch: if a route has another schema now
         :raises StoreDamaged: if the stored data is not a guarded write
         """
-        found: list[tuple[int, Kept, dict[str, Any]]] = []
+        found: list[GuardedWrite[Any]] = []
         for entry in self._store.scan("write"):
             try:
                 kept = msgspec.msgpack.decode(entry.value, type=Kept)
@@ -97,17 +98,7 @@ class KeptWrites:
                     path=str(self._store.path),
                     offset=0,
                 )
-            at = {
-                name: None if place is None else _route(graph, routes, place[0], place[1])
-                for name, place in (
-                    ("target", kept.target),
-                    ("after_ack", kept.after_ack),
-                    ("ack_route", kept.ack_route),
-                    ("dead_letter", kept.dead_letter),
-                    ("watermark", kept.watermark),
-                )
-            }
-            found.append((int(entry.key[-1]), kept, at))
+            found.append(_unpacked(int(entry.key[-1]), kept, partial(_route, graph, routes)))
         return found
 
 
@@ -136,26 +127,20 @@ def _place(r: Route[Any] | None) -> tuple[str, bytes] | None:
 
 
 def _packed(write: GuardedWrite[Any], sending: bool) -> Kept:
-    mark = write.watermark
-    retry = write.retry
-    return Kept(
-        version=_VERSION,
-        target=(write.target.address, write.target.schema.id),
-        value=write.target.encode_value(write.value),
-        not_before_epoch=write.not_before_epoch,
-        not_before=write.not_before,
-        watermark=None if mark is None else (mark[0].address, mark[0].schema.id, mark[1]),
-        after_ack=_place(write.after_ack),
-        ack_route=_place(write.ack_route),
-        needs_credit=write.needs_credit,
-        expires_at_epoch=write.expires_at_epoch,
-        retry={name: getattr(retry, name) for name in retry.__slots__},
-        dead_letter=_place(write.dead_letter),
-        parents=write.parents,
-        baseline=write.baseline,
-        after_baseline=write.after_baseline,
-        attempts=write.attempts,
-        last_epoch=write.last_epoch,
-        last_time=write.last_time,
-        sending=sending,
-    )
+    fields = {name: getattr(write, name) for name in Kept.__struct_fields__ if hasattr(write, name)}
+    fields |= {name: _place(fields[name]) for name in _ROUTES}
+    fields["value"] = write.target.encode_value(write.value)
+    if write.watermark is not None:
+        r, least = write.watermark
+        fields["watermark"] = r.address, r.schema.id, least
+    return Kept(version=_VERSION, sending=sending, **fields)
+
+
+def _unpacked(number: int, kept: Kept, route_at: Callable[[str, bytes], Route[Any]]) -> GuardedWrite[Any]:
+    fields = msgspec.structs.asdict(kept)
+    del fields["version"], fields["sending"]
+    fields |= {name: route_at(*fields[name]) for name in _ROUTES if fields[name] is not None}
+    fields["value"] = fields["target"].decode_value(kept.value)
+    if kept.watermark is not None:
+        fields["watermark"] = route_at(*kept.watermark[:2]), kept.watermark[2]
+    return GuardedWrite(number, repeated=kept.sending, **fields)

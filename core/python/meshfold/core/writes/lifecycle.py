@@ -10,11 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar
 
-from meshfold.core.errors import WiringError
 from meshfold.core.kernel.edge import Edge
 from meshfold.core.model.event import Event
 from meshfold.core.writes.binding import Shadow
-from meshfold.core.writes.guarded_write import RetryPolicy
+from meshfold.core.writes.guarded_write import RetryPolicy, epoch_after
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
@@ -83,14 +82,7 @@ class Lifecycle(Generic[I, O]):
         :param epoch: the number of the epoch. None: the next one
         :raises WiringError: if the number is not greater than the last one
         """
-        now = self._epoch + 1 if epoch is None else epoch
-        if now <= self._epoch:
-            raise WiringError(
-                f"epoch {now} is not after {self._epoch}",
-                fix=f"use a number above {self._epoch}",
-                item="epoch",
-            )
-        self._epoch = now
+        now = self._epoch = epoch_after(self._epoch, epoch)
         if self.status().phase in ("idle", "converged", "failed"):
             return None
         observed = self._graph.latest(self._shadow.binding.reported)

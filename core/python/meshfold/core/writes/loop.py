@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
@@ -17,6 +18,7 @@ from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.operators.stage import Port, Stage
 from meshfold.core.schema import Schema
+from meshfold.core.writes.guarded_write import epoch_after
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
@@ -97,7 +99,7 @@ class ControlLoop(Closing):
     #: the loops of the graph by name; a closed loop removes itself
     loops: dict[str, ControlLoop] = field(default_factory=dict[str, "ControlLoop"])
     _held: dict[Route[Any], Event[Any]] = field(default_factory=dict[Route[Any], "Event[Any]"])
-    _counts: dict[str, int] = field(default_factory=dict[str, int])
+    _counts: Counter[str] = field(default_factory=Counter[str])
     _running: threading.Lock = field(default_factory=threading.Lock)
     _followed: list[tuple[Route[int], Edge]] = field(default_factory=list[tuple[Route[int], Edge]])
     _epoch: int = 0
@@ -114,21 +116,14 @@ class ControlLoop(Closing):
         if not self._open:
             raise WiringError(f"the loop {self.name} was closed", fix="make a new loop", item=self.name)
         if not self._running.acquire(blocking=False):
-            self._count("busy")
+            self._counts["busy"] += 1
             return LoopRun(epoch or self._epoch, "busy")
         try:
-            now = self._epoch + 1 if epoch is None else epoch
-            if now <= self._epoch:
-                raise WiringError(
-                    f"epoch {now} of {self.name} is not after {self._epoch}",
-                    fix=f"use a number above {self._epoch}",
-                    item="epoch",
-                )
-            self._epoch = now
+            now = self._epoch = epoch_after(self._epoch, epoch)
             done = self._run(now)
         finally:
             self._running.release()
-        self._count(done.outcome)
+        self._counts[done.outcome] += 1
         return done
 
     def _run(self, epoch: int) -> LoopRun:
@@ -173,19 +168,11 @@ class ControlLoop(Closing):
         r.encode_value(value)
         return value
 
-    def _count(self, outcome: str) -> None:
-        self._counts[outcome] = self._counts.get(outcome, 0) + 1
-
     def status(self) -> LoopStatus:
         """Return the number of epochs by outcome."""
-        count = self._counts.get
+        runs = self._counts
         return LoopStatus(
-            self._epoch,
-            count("ran", 0),
-            count("missing", 0),
-            count("expired", 0),
-            count("busy", 0),
-            count("failed", 0),
+            self._epoch, runs["ran"], runs["missing"], runs["expired"], runs["busy"], runs["failed"]
         )
 
     def follow(self, epochs: Route[int]) -> Edge:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 from meshfold._native import declare
 from meshfold.core.errors import WiringError
+from meshfold.core.model.arguments import check_choice
+from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.operators.operator import Operator
@@ -26,20 +28,6 @@ __all__ = ("WriteState", "Writes")
 T = TypeVar("T")
 I = TypeVar("I")
 O = TypeVar("O")
-#: The arguments that turn a request into a guarded write.
-_GUARDS: Final = frozenset(
-    {
-        "after_ack",
-        "ack_route",
-        "dead_letter",
-        "expires_at_epoch",
-        "needs_credit",
-        "not_before",
-        "not_before_epoch",
-        "retry",
-        "watermark",
-    }
-)
 
 
 class WriteState:
@@ -72,7 +60,7 @@ class Writes:
 
         :raises WiringError: if the binding is not installed
         """
-        return self._shadow(binding).state()
+        return self._shadow(binding.request).state()
 
     def reconcile(
         self,
@@ -95,7 +83,7 @@ class Writes:
             request
         :raises EncodeError: if a value does not fit its schema
         """
-        shadow = self._shadow(binding)
+        shadow = self._shadow(binding.request)
         request = cause if cause is not None else self._graph.latest(binding.request)
         if ack is not None and (binding.ack is None or request is None):
             raise WiringError(
@@ -119,15 +107,15 @@ class Writes:
         """Return the installed write bindings in the order they were installed."""
         return [shadow for shadow in self._state.shadows.values() if shadow.open]
 
-    def _shadow(self, binding: WriteBinding[I, O]) -> Shadow[I, O]:
-        shadow = self._state.shadows.get(binding.request)
-        if shadow is None:
+    def _shadow(self, request: Route[I]) -> Shadow[I, Any]:
+        shadow = self._state.shadows.get(request)
+        if shadow is None or not shadow.open:
             raise WiringError(
-                f"{binding.request.text} is not bound in this graph",
+                f"{request.text} is not bound in this graph",
                 fix="bind it with graph.writes.bind",
-                item=binding.request.text,
+                item=request.text,
             )
-        return cast("Shadow[I, O]", shadow)
+        return shadow
 
     def request(
         self, target: WriteBinding[I, Any] | Shadow[I, Any] | Route[I], value: I, **guards: Any
@@ -146,14 +134,8 @@ class Writes:
         if isinstance(target, Shadow):
             target = target.binding
         request: Route[I] = target if isinstance(target, Route) else target.request
-        shadow = self._state.shadows.get(request)
-        if shadow is None or not shadow.open:
-            raise WiringError(
-                f"{request.text} is not bound in this graph",
-                fix="bind it with graph.writes.bind",
-                item=request.text,
-            )
-        if guards.keys() & _GUARDS:
+        shadow = self._shadow(request)
+        if guards.keys() - Envelope.__optional_keys__:
             if guards.get("retry") is not None:
                 guards.setdefault("ack_route", shadow.binding.ack)
             return self.publish(request, value, **guards)
@@ -195,16 +177,16 @@ class Writes:
         return self.scheduler().put(
             target,
             value,
-            not_before_epoch=not_before_epoch,
+            not_before_epoch=not_before_epoch or 0,
             not_before=not_before,
             watermark=watermark,
             after_ack=after_ack,
-            needs_credit=needs_credit,
+            needs_credit=bool(needs_credit),
             expires_at_epoch=expires_at_epoch,
             ack_route=ack_route,
-            retry=retry,
+            retry=retry or RetryPolicy.never(),
             dead_letter=dead_letter,
-            parents=parents,
+            parents=[parent if isinstance(parent, str) else parent.id for parent in parents or ()],
         )
 
     def keep(self, store: Keyspace, *routes: Route[Any]) -> int:
@@ -253,10 +235,7 @@ class Writes:
         :param max_age: seconds after which an input is too old, for `missing="expire"`
         :raises WiringError: if a loop with this name exists, or `missing` is unknown
         """
-        if missing not in ("hold", "skip", "expire"):
-            raise WiringError(
-                f"unknown policy {missing!r}", fix="use 'hold', 'skip' or 'expire'", item="missing"
-            )
+        check_choice("policy", missing, get_args(Missing))
         if name in self._state.loops:
             raise WiringError(f"a loop named {name} exists already", fix="use another name", item=name)
         loop = ControlLoop(

@@ -6,12 +6,11 @@ Each answer is filtered by the grants of the sender.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 from meshfold.core import Address, Event, Graph, Route
-from meshfold.core.access.access import AuditEntry
 from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
 from meshfold.core.query import COMMANDS
@@ -90,10 +89,6 @@ class GrantedSight:
         held = any(action in part.actions for grant in grants for part in grant.leaf.capabilities)
         if not self._own and not held:
             raise self._denied(action, "", f"no grant with {action.name}")
-
-    def entries(self, since: int) -> Iterator[AuditEntry]:
-        """The audit entries of the graph."""
-        return self._runtime.graph.access.entries(since)
 
     def _denied(self, action: Action, text: str, because: str) -> GrantDenied:
         return GrantDenied(

@@ -1,0 +1,22 @@
+"""Checks of arguments that many calls share."""
+
+from collections.abc import Collection
+
+from meshfold.core.errors import WiringError
+
+__all__ = ("check_capacity", "check_choice")
+
+
+def check_choice(name: str, value: object, choices: Collection[str]) -> None:
+    """Raise WiringError unless `value`, the argument called `name`, is one of `choices`."""
+    if value not in choices:
+        raise WiringError(f"unknown {name} {value!r:.80}", fix=f"use one of {', '.join(choices)}", item=name)
+
+
+def check_capacity(capacity: int, of: str = "queue") -> int:
+    """Return `capacity`. Raises WiringError unless it is a number of at least 1."""
+    if isinstance(capacity, bool) or capacity < 1:
+        raise WiringError(
+            f"a {of} cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
+        )
+    return capacity
