@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from meshfold.mesh.bench import latency, run_failover
+from meshfold.mesh.bench import latency
+from meshfold.mesh.bench.failover import run_failover
 
 
 @pytest.mark.slow

@@ -8,15 +8,11 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from meshfold.mesh.bench import (
-    GROWTH_FIGURES,
-    LOCAL_CASES,
-    OPERATOR_CASES,
-    Case,
-    Figure,
-    run_figures,
-    with_peers,
-)
+from meshfold.mesh.bench.growth import GROWTH_FIGURES
+from meshfold.mesh.bench.local import LOCAL_CASES
+from meshfold.mesh.bench.operators import OPERATOR_CASES
+from meshfold.mesh.bench.peers import with_peers
+from meshfold.mesh.bench.reference import Case, Figure, run_figures
 
 CASES = (*LOCAL_CASES, *OPERATOR_CASES)
 

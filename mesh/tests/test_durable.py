@@ -13,7 +13,7 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bench import DURABLE_FIGURES, durable_cases
+from meshfold.mesh.bench.durable import DURABLE_FIGURES, durable_cases
 from meshfold.mesh.durable import Origin, Position, Retention, Sections
 from meshfold.mesh.durable.messages import Acknowledge, to_document
 from meshfold.mesh.enrolment.link_grants import link_capabilities

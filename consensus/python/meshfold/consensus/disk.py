@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.files import sync_path
 
 __all__ = ("Disk", "DiskFile", "OsDisk")
 
@@ -158,11 +159,7 @@ class OsDisk:
 
     def sync_folder(self) -> None:
         """Call `fsync` for the folder."""
-        descriptor = os.open(self._folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_path(self._folder)
 
     def close(self) -> None:
         """Unlock the folder."""

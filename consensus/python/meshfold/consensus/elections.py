@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 from meshfold.consensus.lease_table import Busy, Holder, Leadership, LeaseTable, Wanted
-from meshfold.consensus.timing import LAN, LEASE_S, LeaseTiming
+from meshfold.consensus.timing import LAN, LeaseTiming
 from meshfold.consensus.token import Token, check_name
 from meshfold.core.errors import NoQuorum, NotLeader, QueueFull, StoreDamaged
 from meshfold.core.ports import Clock, ControlLog
@@ -25,18 +25,9 @@ ELECTIONS_MAX: Final = 4096
 ELECTIONS_EACH_MAX: Final = 1024
 
 
-class _Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A lease as it is stored in the log."""
-
-    id: str
-    name: str
-    claim: str
-    lease_ms: int = int(LEASE_S * 1000)
-
-
-def _read(key: str, value: bytes) -> _Record:
+def _read(key: str, value: bytes) -> Holder:
     try:
-        return msgspec.json.decode(value, type=_Record)
+        return msgspec.json.decode(value, type=Holder)
     except msgspec.MsgspecError as error:
         raise StoreDamaged(f"the entry {key} of the control log is not a valid lease: {error}") from None
 
@@ -58,15 +49,11 @@ class Elections:
     ) -> None:
         self._log = log
         self._clock = clock
-        self._timing = timing
+        #: The lease times of this voter. `LeaseTiming.lasting` adapts them to the duration of a lease.
+        self.timing = timing
         self._may_answer = may_answer
         self._term = log.status().term
         self._table = LeaseTable(timing, self._now_ns())
-
-    @property
-    def timing(self) -> LeaseTiming:
-        """The lease times of this voter. `LeaseTiming.lasting` adapts them to the duration of a lease."""
-        return self._timing
 
     def _now_ns(self) -> int:
         return self._clock.now()[1]
@@ -88,7 +75,7 @@ class Elections:
                 group=status.group,
             )
         if status.term != self._term:
-            self._term, self._table = status.term, LeaseTable(self._timing, self._now_ns())
+            self._term, self._table = status.term, LeaseTable(self.timing, self._now_ns())
         return self._table
 
     async def _known(self, name: str) -> tuple[LeaseTable, int]:
@@ -98,8 +85,7 @@ class Elections:
         saved = await self._log.get(PREFIX + name)
         table = self._lead()
         if saved is not None and not table.knows(name):
-            record = _read(PREFIX + name, saved.value)
-            table.inherit(name, Holder(record.id, record.name, record.claim, record.lease_ms), saved.version)
+            table.inherit(name, _read(PREFIX + name, saved.value), saved.version)
         return table, saved.version if saved is not None else 0
 
     async def campaign(self, name: str, asker: Holder) -> Token | Busy:
@@ -117,7 +103,7 @@ class Elections:
         found = table.campaign(name, asker, self._now_ns())
         if not isinstance(found, Wanted):
             return found
-        record = msgspec.json.encode(_Record(asker.id, asker.name, asker.claim, asker.lease_ms))
+        record = msgspec.json.encode(asker)
         try:
             if version == 0:
                 await self._make_room(table, asker)
@@ -128,7 +114,7 @@ class Elections:
             raise
         if index is None or not still_leads:
             table.forget(name)
-            return Busy("", self._timing.keep_alive_ms)
+            return Busy("", self.timing.keep_alive_ms)
         return table.granted(name, index, self._now_ns())
 
     async def _make_room(self, table: LeaseTable, asker: Holder) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import os
 import threading
 import zlib
 from collections.abc import Awaitable, Generator
@@ -18,6 +17,7 @@ from typing import IO, Final, Protocol
 import msgspec
 from meshfold.consensus.token import Token
 from meshfold.core.errors import ConfigError, Fenced, QueueFull, StoreDamaged
+from meshfold.core.files import sync_path
 
 __all__ = ("Fence", "Sink")
 
@@ -101,16 +101,10 @@ class Fence:
     def _write(self, highest: dict[str, int]) -> None:
         fresh = self._path.with_suffix(self._path.suffix + ".new")
         try:
-            with fresh.open("wb") as file:
-                file.write(msgspec.json.encode(_File(highest, _crc(highest))))
-                file.flush()
-                os.fsync(file.fileno())
+            fresh.write_bytes(msgspec.json.encode(_File(highest, _crc(highest))))
+            sync_path(fresh)
             fresh.replace(self._path)
-            folder = os.open(self._path.parent, os.O_RDONLY)
-            try:
-                os.fsync(folder)
-            finally:
-                os.close(folder)
+            sync_path(self._path.parent)
         except OSError as error:
             raise ConfigError(
                 f"cannot write the fence {self._path}: {error.strerror}; the token was not accepted",

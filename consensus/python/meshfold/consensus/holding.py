@@ -19,23 +19,19 @@ class Holding:
         :param held_ns: how long the lease lasts after each request that was answered
         """
         self._held_ns = held_ns
-        self._end_ns = sent_ns + held_ns
-        self._over = now_ns >= self._end_ns
-
-    @property
-    def end_ns(self) -> int:
-        """When the lease ends if no further keep-alive is answered, on the holder's monotonic clock."""
-        return self._end_ns
+        #: When the lease ends if no further keep-alive is answered, on the holder's monotonic clock.
+        self.end_ns = sent_ns + held_ns
+        self._over = now_ns >= self.end_ns
 
     def valid(self, now_ns: int) -> bool:
         """Return whether the holder may act. Once this is False, it stays False."""
-        self._over = self._over or now_ns >= self._end_ns
+        self._over = self._over or now_ns >= self.end_ns
         return not self._over
 
     def answered(self, sent_ns: int, now_ns: int) -> None:
         """Process the answer to the keep-alive sent at `sent_ns`. Answers may be late, duplicated or out of order."""
         if self.valid(now_ns):
-            self._end_ns = max(self._end_ns, sent_ns + self._held_ns)
+            self.end_ns = max(self.end_ns, sent_ns + self._held_ns)
 
     def give_up(self) -> None:
         """End the lease now, because a keep-alive was refused or the holder resigns."""

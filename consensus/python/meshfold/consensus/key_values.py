@@ -48,7 +48,8 @@ class KeyValues:
         #: changes up to this index are not kept any more, only the values that resulted
         self._forgotten = 0
         self._grown = asyncio.Event()
-        self._ended = False
+        #: Whether the log is closed, so that nothing more is applied.
+        self.ended = False
 
     def room_for(self, command: Command) -> AbstractContextManager[None]:
         """Reserve space for a command until it is applied.
@@ -138,26 +139,21 @@ class KeyValues:
 
     async def grown(self, after: int) -> None:
         """Wait until an entry with an index above `after` is applied, or the log is closed."""
-        while self.applied <= after and not self._ended:
+        while self.applied <= after and not self.ended:
             await self._grown.wait()
 
     async def watch(self, prefix: str, after: int) -> AsyncIterator[Change]:
         """Yield every change with an index above `after`, in order, until the log is closed."""
         at = after
-        while not self._ended:
+        while not self.ended:
             found, at = self.changes(prefix, at, HISTORY_MAX)
             for change in found:
                 yield change
             await self.grown(at)
 
-    @property
-    def ended(self) -> bool:
-        """Whether the log is closed, so that nothing more is applied."""
-        return self._ended
-
     def end(self) -> None:
         """End all watches."""
-        self._ended = True
+        self.ended = True
         self._grown.set()
 
     def dump(self, term: int) -> Snapshot:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+import msgspec
 from meshfold.consensus.timing import LEASE_S, LeaseTiming
 from meshfold.consensus.token import Token
 from meshfold.core.errors import Fenced
@@ -22,8 +23,7 @@ RETRY_MS_MIN: Final = 20
 RETRY_MS_MAX: Final = 250
 
 
-@dataclass(frozen=True, slots=True)
-class Holder:
+class Holder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A candidate or leader: id and name of the node, the claim of its campaign, and the duration of its lease.
 
     Each campaign has a new claim.

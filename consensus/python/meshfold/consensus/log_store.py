@@ -20,6 +20,7 @@ import logging
 import struct
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
@@ -348,11 +349,8 @@ class LogStore:
                 acked=sum(map(len, records)),
                 acked_index=kept[-1].index if kept else snapshot.index,
             )
-        self._log, self.snapshot, self.entries, self._ends = fresh, snapshot, list(kept), []
-        at = 0
-        for record in records:
-            at += len(record)
-            self._ends.append(at)
+        self._log, self.snapshot, self.entries = fresh, snapshot, list(kept)
+        self._ends = list(accumulate(map(len, records)))
         old_log.close()
         for name in (f"log.{generation - 1}", f"snapshot.{generation - 1}"):
             with contextlib.suppress(OSError):  # Files that remain are removed at the next opening.

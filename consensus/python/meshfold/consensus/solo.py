@@ -53,14 +53,12 @@ class _Waiting:
 class SoloLog(LogChanges):
     """A control log with one voter. Implements `meshfold.core.ports.ControlLog`."""
 
-    def __init__(
-        self, directory: Path, store: LogStore, group: str, node: str, disk_thread: ThreadPoolExecutor
-    ) -> None:
+    def __init__(self, directory: Path, store: LogStore, group: str, node: str) -> None:
         self._directory = directory
         self._store = store
         self._group = group
         self._node = node
-        self._thread = disk_thread
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="meshfold-log")
         self.state = KeyValues()
         self._waiting: deque[_Waiting] = deque()
         self._turns = asyncio.Semaphore(WAITING_MAX)
@@ -102,7 +100,7 @@ class SoloLog(LogChanges):
             owner=owner if recover_to is None else None,
             recover_to=recover_to,
         )
-        made = cls(directory, store, group, node, ThreadPoolExecutor(1, thread_name_prefix="meshfold-log"))
+        made = cls(directory, store, group, node)
         try:
             made._restore()
         except BaseException:

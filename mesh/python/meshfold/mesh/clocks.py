@@ -22,25 +22,21 @@ class HybridClock:
     """Stamps what leaves this node, and reads the physical clock underneath."""
 
     def __init__(self, physical: Clock) -> None:
-        self._physical = physical
+        #: The machine's clock.
+        self.physical = physical
         self._last = 0
-
-    @property
-    def physical(self) -> Clock:
-        """The machine's clock."""
-        return self._physical
 
     def now_ms(self) -> int:
         """Wall clock, milliseconds since 1970."""
-        return self._physical.now()[0] // 1_000_000
+        return self.physical.now()[0] // 1_000_000
 
     def mono_ms(self) -> int:
         """Monotonic clock, milliseconds."""
-        return self._physical.now()[1] // 1_000_000
+        return self.physical.now()[1] // 1_000_000
 
     def mono_ns(self) -> int:
         """Monotonic clock, nanoseconds."""
-        return self._physical.now()[1]
+        return self.physical.now()[1]
 
     def stamp(self) -> int:
         """Return the next timestamp (u64): greater than the last, unless this machine's clock was set back."""

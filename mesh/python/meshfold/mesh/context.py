@@ -211,18 +211,10 @@ class Context:
             if record.member:
                 # A joined node has an authority while it is a voter.
                 record.authority_dir = "authority" if (folder / "authority" / "root.sealed").exists() else ""
-            return cls(
-                record.mesh,
-                bytes.fromhex(record.cluster),
-                record.url,
-                folder,
-                folder / record.authority_dir if record.authority_dir else None,
-                tuple(bytes.fromhex(voter) for voter in record.voters),
-                record.pid,
-                record.created_ns,
-                record.site,
-                record.member,
-                record.embedded,
-            )
+            fields = msgspec.structs.asdict(record)
+            fields["cluster"] = bytes.fromhex(record.cluster)
+            fields["authority_dir"] = folder / record.authority_dir if record.authority_dir else None
+            fields["voters"] = tuple(map(bytes.fromhex, record.voters))
+            return cls(state_dir=folder, **fields)
         except (msgspec.MsgspecError, ValueError) as error:
             raise ConfigError(f"{path} is not a context file: {error}", item=str(path)) from error

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from meshfold.core.errors import ConfigError
+from meshfold.core.files import sync_path
 
 __all__ = ("FileWriter", "as_config_error", "read_named", "read_named_text", "write_private")
 
@@ -82,9 +83,7 @@ def write_private(path: Path, data: bytes) -> None:
     except OSError as error:
         error.filename = error.filename or str(path)
         raise
-    folder = os.open(path.parent, os.O_RDONLY)
-    os.fsync(folder)
-    os.close(folder)
+    sync_path(path.parent)
 
 
 class FileWriter:

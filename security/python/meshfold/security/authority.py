@@ -9,18 +9,59 @@ from collections.abc import Sequence
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.security.capability import Capability
-from meshfold.security.grant import Grant, KeySigner
+from meshfold.security.grant import AT_ONCE, Grant, KeySigner
 from meshfold.security.identity import IdentitySigner
 
-__all__ = ("Authority",)
+__all__ = ("Authority", "Signer")
 
 
-class Authority(IdentitySigner):
+class Signer(IdentitySigner):
+    """Issues identities and grants: the authority, or an issuer whose grants follow its delegation, `parent`."""
+
+    def __init__(
+        self,
+        cluster: bytes,
+        identity_key: Ed25519PrivateKey,
+        grant_key: Ed25519PrivateKey,
+        parent: Grant | None,
+    ) -> None:
+        super().__init__(cluster, identity_key)
+        self._grant_key = grant_key
+        self._parent = parent
+
+    def issue_grant(
+        self,
+        subject_pub: bytes,
+        capabilities: Sequence[Capability],
+        *,
+        not_before_ms: int = AT_ONCE,
+        not_after_ms: int,
+        policy_epoch: int = 0,
+        depth_left: int = 0,
+    ) -> Grant:
+        """Sign a grant for `subject_pub`. An issuer shortens its period to that of its delegation. Raises like `Grant.issue`."""
+        parent = self._parent
+        return Grant.issue(
+            KeySigner(self._grant_key),
+            cluster=self.cluster,
+            subject_pub=subject_pub,
+            capabilities=capabilities,
+            not_before_ms=max(not_before_ms, parent.not_before_ms) if parent else not_before_ms,
+            not_after_ms=min(not_after_ms, parent.not_after_ms) if parent else not_after_ms,
+            policy_epoch=policy_epoch,
+            depth_left=depth_left,
+            parent=parent,
+        )
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(REDACTED)"
+
+
+class Authority(Signer):
     """Signs identities and grants of one mesh with the root keys. Its `repr` does not show them."""
 
     def __init__(self, cluster: bytes, identity_key: Ed25519PrivateKey, grant_key: Ed25519PrivateKey) -> None:
-        super().__init__(cluster, identity_key)
-        self._grant_key = grant_key
+        super().__init__(cluster, identity_key, grant_key, None)
         self.identity_pub = identity_key.public_key().public_bytes_raw()
         self.grant_pub = grant_key.public_key().public_bytes_raw()
 
@@ -41,32 +82,3 @@ class Authority(IdentitySigner):
             Ed25519PrivateKey.from_private_bytes(secret[:32]),
             Ed25519PrivateKey.from_private_bytes(secret[32:64]),
         )
-
-    def sign_certificate(self, domain: bytes, body: bytes) -> bytes:
-        """Sign an issuer's certificate or a voter list with the identity key."""
-        return self._identity_key.sign(domain + b"\0" + body)
-
-    def issue_grant(
-        self,
-        subject_pub: bytes,
-        capabilities: Sequence[Capability],
-        *,
-        not_before_ms: int,
-        not_after_ms: int,
-        policy_epoch: int,
-        depth_left: int = 0,
-    ) -> Grant:
-        """Create a grant with one link. Raises the same errors as `Grant.issue`."""
-        return Grant.issue(
-            KeySigner(self._grant_key),
-            cluster=self.cluster,
-            subject_pub=subject_pub,
-            capabilities=capabilities,
-            not_before_ms=not_before_ms,
-            not_after_ms=not_after_ms,
-            policy_epoch=policy_epoch,
-            depth_left=depth_left,
-        )
-
-    def __repr__(self) -> str:
-        return "Authority(REDACTED)"

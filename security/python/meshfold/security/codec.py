@@ -18,14 +18,15 @@ class Reader:
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        #: How many bytes have been read.
+        self.at = 0
 
     def take(self, size: int) -> bytes:
         """Return the next `size` bytes."""
-        if self._at + size > len(self._data):
+        if self.at + size > len(self._data):
             raise FrameRejected("short", f"the record ends after {len(self._data)} bytes")
-        part = self._data[self._at : self._at + size]
-        self._at += size
+        part = self._data[self.at : self.at + size]
+        self.at += size
         return part
 
     def unpack(self, form: str) -> tuple[Any, ...]:
@@ -40,12 +41,7 @@ class Reader:
         except UnicodeDecodeError:
             raise FrameRejected("format", "a text is not valid UTF-8") from None
 
-    @property
-    def at(self) -> int:
-        """How many bytes have been read."""
-        return self._at
-
     def end(self) -> None:
         """Check that no bytes are left."""
-        if self._at != len(self._data):
-            raise FrameRejected("format", f"{len(self._data) - self._at} bytes after the end of the record")
+        if self.at != len(self._data):
+            raise FrameRejected("format", f"{len(self._data) - self.at} bytes after the end of the record")

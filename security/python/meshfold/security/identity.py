@@ -58,48 +58,6 @@ class Identity:
         return tag_of(self.node_pub)
 
     @classmethod
-    def issue(
-        cls,
-        signer: Ed25519PrivateKey,
-        *,
-        cluster: bytes,
-        node_pub: bytes,
-        wrap_pub: bytes,
-        login_pub: bytes,
-        name: str,
-        roles: tuple[str, ...],
-        not_before_ms: int,
-        not_after_ms: int,
-    ) -> Identity:
-        """Create and sign an identity.
-
-        :raises FrameRejected: with reason `key` for an unusable key, and `size` for a name or role that is empty or longer
-            than 255 bytes, or for more than 8 roles
-        """
-        check_ed25519_public(node_pub)
-        check_x25519_public(wrap_pub)
-        check_ed25519_public(login_pub)
-        texts = [text.encode() for text in (name, *roles)]
-        if any(not 0 < len(text) < 256 for text in texts) or len(roles) > ROLES_MAX:
-            raise FrameRejected("size", "a name or role must have 1 to 255 bytes, and a node at most 8 roles")
-        body = struct.pack(
-            ">2sB16s16s32s32s32sQQ",
-            b"ID",
-            1,
-            cluster,
-            os.urandom(16),
-            node_pub,
-            wrap_pub,
-            login_pub,
-            not_before_ms,
-            not_after_ms,
-        )
-        body += bytes([len(texts[0])]) + texts[0] + bytes([len(roles)])
-        body += b"".join(bytes([len(text)]) + text for text in texts[1:])
-        body += signer.public_key().public_bytes_raw()
-        return cls.parse(body + signer.sign(DOMAIN + b"\0" + body))
-
-    @classmethod
     def parse(cls, raw: bytes) -> Identity:
         """Parse an identity record. Call `verify` to check its signature.
 
@@ -168,15 +126,34 @@ class IdentitySigner:
         not_before_ms: int,
         not_after_ms: int,
     ) -> Identity:
-        """Create and sign an identity. Raises the same errors as `Identity.issue`."""
-        return Identity.issue(
-            self._identity_key,
-            cluster=self.cluster,
-            node_pub=node_pub,
-            wrap_pub=wrap_pub,
-            login_pub=login_pub,
-            name=name,
-            roles=roles,
-            not_before_ms=not_before_ms,
-            not_after_ms=not_after_ms,
+        """Create and sign an identity.
+
+        :raises FrameRejected: with reason `key` for an unusable key, and `size` for a name or role that is empty or longer
+            than 255 bytes, or for more than 8 roles
+        """
+        check_ed25519_public(node_pub)
+        check_x25519_public(wrap_pub)
+        check_ed25519_public(login_pub)
+        texts = [text.encode() for text in (name, *roles)]
+        if any(not 0 < len(text) < 256 for text in texts) or len(roles) > ROLES_MAX:
+            raise FrameRejected("size", "a name or role must have 1 to 255 bytes, and a node at most 8 roles")
+        body = struct.pack(
+            ">2sB16s16s32s32s32sQQ",
+            b"ID",
+            1,
+            self.cluster,
+            os.urandom(16),
+            node_pub,
+            wrap_pub,
+            login_pub,
+            not_before_ms,
+            not_after_ms,
         )
+        body += bytes([len(texts[0])]) + texts[0] + bytes([len(roles)])
+        body += b"".join(bytes([len(text)]) + text for text in texts[1:])
+        body += self._identity_key.public_key().public_bytes_raw()
+        return Identity.parse(body + self.sign(DOMAIN, body))
+
+    def sign(self, domain: bytes, data: bytes) -> bytes:
+        """Sign `data` for the purpose `domain` with the identity key."""
+        return self._identity_key.sign(domain + b"\0" + data)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -21,11 +21,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.core.model.registry import Action
-from meshfold.security.authority import Authority
+from meshfold.security.authority import Authority, Signer
 from meshfold.security.capability import Capability
 from meshfold.security.codec import Reader
-from meshfold.security.grant import AT_ONCE, Grant, KeySigner
-from meshfold.security.identity import SKEW_MS, IdentitySigner, utc
+from meshfold.security.grant import Grant
+from meshfold.security.identity import SKEW_MS, utc
 from meshfold.security.keys import check_ed25519_public, check_x25519_public, load_secret, save_secret, verify
 
 __all__ = ("Issuer", "IssuerCertificate", "Trust")
@@ -130,7 +130,7 @@ class Trust:
         return Trust(self.cluster, self.identity_root, self.grant_root, tuple(known))
 
 
-class Issuer(IdentitySigner):
+class Issuer(Signer):
     """Signs identities and grants within the root's certificate and delegation. Its `repr` does not show its keys."""
 
     def __init__(
@@ -141,8 +141,7 @@ class Issuer(IdentitySigner):
         certificate: IssuerCertificate,
         delegation: Grant,
     ) -> None:
-        super().__init__(certificate.cluster, identity_key)
-        self._grant_key = grant_key
+        super().__init__(certificate.cluster, identity_key, grant_key, delegation)
         self.enrol_private = enrol_key
         self.certificate = certificate
         self.delegation = delegation
@@ -199,14 +198,9 @@ class Issuer(IdentitySigner):
             not_after_ms,
             authority.identity_pub,
         )
-        certificate = IssuerCertificate.parse(body + authority.sign_certificate(DOMAIN, body))
+        certificate = IssuerCertificate.parse(body + authority.sign(DOMAIN, body))
         delegation = authority.issue_grant(
-            grant_pub,
-            (Capability(EVERYTHING, ">"),),
-            not_before_ms=AT_ONCE,
-            not_after_ms=not_after_ms,
-            policy_epoch=0,
-            depth_left=DEPTH,
+            grant_pub, (Capability(EVERYTHING, ">"),), not_after_ms=not_after_ms, depth_left=DEPTH
         )
         return cls(identity, grant, enrol, certificate, delegation)
 
@@ -254,36 +248,3 @@ class Issuer(IdentitySigner):
             certificate,
             delegation,
         )
-
-    def issue_grant(
-        self,
-        subject_pub: bytes,
-        capabilities: Sequence[Capability],
-        *,
-        not_before_ms: int,
-        not_after_ms: int,
-        policy_epoch: int,
-        depth_left: int = 0,
-    ) -> Grant:
-        """Create a grant under the delegation. Its period is limited to that of the delegation.
-
-        Raises the same errors as `Grant.issue`.
-        """
-        return Grant.issue(
-            KeySigner(self._grant_key),
-            cluster=self.cluster,
-            subject_pub=subject_pub,
-            capabilities=capabilities,
-            not_before_ms=max(not_before_ms, self.delegation.not_before_ms),
-            not_after_ms=min(not_after_ms, self.delegation.not_after_ms),
-            policy_epoch=policy_epoch,
-            depth_left=depth_left,
-            parent=self.delegation,
-        )
-
-    def sign(self, domain: bytes, data: bytes) -> bytes:
-        """Sign `domain || NUL || data` with the identity key."""
-        return self._identity_key.sign(domain + b"\0" + data)
-
-    def __repr__(self) -> str:
-        return "Issuer(REDACTED)"

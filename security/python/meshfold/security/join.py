@@ -24,14 +24,13 @@ from dataclasses import dataclass
 from typing import Final
 
 import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.security.codec import Reader
 from meshfold.security.issuer import Issuer
-from meshfold.security.key_tree import wrap_suite
+from meshfold.security.key_tree import unwrap, wrap
 from meshfold.security.keys import NodeKeys, check_ed25519_public, check_x25519_public, verify
 
 __all__ = (
@@ -174,9 +173,8 @@ def new_body(keys: NodeKeys, token: JoinToken) -> bytes:
 def seal_request(body: bytes, token: JoinToken) -> bytes:
     """Authenticate a request with the token and encrypt it for the issuer."""
     mac = _mac(token.key(b"request"), _transcript(token, body))
-    public = X25519PublicKey.from_public_bytes(token.enrol_pub)
     info = REQUEST_DOMAIN + token.cluster + token.id
-    return token.id + wrap_suite().encrypt(body + mac, public, info=info)
+    return token.id + wrap(body + mac, token.enrol_pub, info)
 
 
 def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey) -> JoinRequest:
@@ -185,10 +183,7 @@ def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey)
     :param token: the token as it was issued
     :raises FrameRejected: with reason `short`, `unwrap`, `tag` (the sender's token differs from `token`), `key` or `sig`
     """
-    try:
-        inner = wrap_suite().decrypt(data[16:], enrol_private, info=REQUEST_DOMAIN + token.cluster + token.id)
-    except (InvalidTag, ValueError):
-        raise FrameRejected("unwrap", "the join request cannot be decrypted") from None
+    inner = unwrap(data[16:], [enrol_private], REQUEST_DOMAIN + token.cluster + token.id, "the join request")
     if len(inner) != BODY_BYTES + MAC_BYTES:
         raise FrameRejected("short", "the join request has a wrong length")
     body, mac = inner[:BODY_BYTES], inner[BODY_BYTES:]
@@ -205,9 +200,8 @@ def seal_answer(document: bytes, token: JoinToken, request: JoinRequest, issuer:
     """Sign the document that admits the node, and encrypt it with the key from the request."""
     signature = issuer.sign(ANSWER_DOMAIN, _transcript(token, request.body) + document)
     mac = _mac(token.key(b"answer"), _transcript(token, request.body), document, signature)
-    public = X25519PublicKey.from_public_bytes(request.wrap_pub)
     info = ANSWER_DOMAIN + token.cluster + token.id
-    return bytes([GRANTED]) + wrap_suite().encrypt(document + signature + mac, public, info=info)
+    return bytes([GRANTED]) + wrap(document + signature + mac, request.wrap_pub, info)
 
 
 def seal_refusal(code: str, text: str, token: JoinToken, body: bytes) -> bytes:
@@ -234,12 +228,8 @@ def open_answer(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> t
         raise FrameRejected("member", "an unauthenticated answer says that this token is unknown")
     if data[0] != GRANTED:
         raise FrameRejected("kind", f"a join answer of the unknown kind {data[0]}")
-    try:
-        inner = wrap_suite().decrypt(
-            data[1:], keys.wrap_privates[0], info=ANSWER_DOMAIN + token.cluster + token.id
-        )
-    except (InvalidTag, ValueError):
-        raise FrameRejected("unwrap", "the join answer cannot be decrypted") from None
+    info = ANSWER_DOMAIN + token.cluster + token.id
+    inner = unwrap(data[1:], keys.wrap_privates[:1], info, "the join answer")
     if len(inner) < 64 + MAC_BYTES:
         raise FrameRejected("short", "the join answer is too short")
     document, signature, mac = (

@@ -17,8 +17,9 @@ from typing import Final
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, KeyMissing, WiringError
+from meshfold.core.files import sync_path
 from meshfold.security.fork import Guarded
-from meshfold.security.keys import check_random_source, destroy, load_secret, save_secret, sync_folder
+from meshfold.security.keys import check_random_source, destroy, load_secret, save_secret
 
 __all__ = ("CLASSES", "KeyStore")
 
@@ -34,15 +35,11 @@ class KeyStore(Guarded):
 
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__()
-        self._folder = folder
+        #: The folder of the keys, or None if they are only in memory.
+        self.folder = folder
         self._roots: dict[tuple[str, int], bytes] = {}
         self._members: list[tuple[int, int, bytes]] = []
         self._outside: dict[OutsideSlot, bytes] = {}
-
-    @property
-    def folder(self) -> Path | None:
-        """The folder of the keys, or None if they are only in memory."""
-        return self._folder
 
     @classmethod
     def generate(cls, folder: Path | None = None) -> KeyStore:
@@ -98,8 +95,8 @@ class KeyStore(Guarded):
                 self._keep_root(key_class, epoch, os.urandom(32))
 
     def _keep_root(self, key_class: str, epoch: int, key: bytes) -> None:
-        if self._folder is not None:
-            path = self._folder / f"root-{key_class}-{epoch}.key"
+        if self.folder is not None:
+            path = self.folder / f"root-{key_class}-{epoch}.key"
             destroy(path)
             save_secret(path, key)
         self._roots[key_class, epoch] = key
@@ -124,16 +121,16 @@ class KeyStore(Guarded):
         self._keep_members(epoch, activate_ms, os.urandom(32))
 
     def _keep_members(self, epoch: int, activate_ms: int, key: bytes) -> None:
-        if self._folder is not None:
-            path = self._folder / f"members-{epoch}-{activate_ms}.key"
+        if self.folder is not None:
+            path = self.folder / f"members-{epoch}-{activate_ms}.key"
             destroy(path)
             save_secret(path, key)
         others = [one for one in self._members if one[0] != epoch]
         kept = sorted([*others, (epoch, activate_ms, key)])[-MEMBERS_KEPT:]
         for old_epoch, old_ms, _ in (*self._members, (epoch, activate_ms, key)):
             gone = all((old_epoch, old_ms) != one[:2] for one in kept)
-            if gone and self._folder is not None:
-                destroy(self._folder / f"members-{old_epoch}-{old_ms}.key")
+            if gone and self.folder is not None:
+                destroy(self.folder / f"members-{old_epoch}-{old_ms}.key")
         self._members = kept
 
     def members(self) -> list[tuple[int, int, bytes]]:
@@ -152,14 +149,14 @@ class KeyStore(Guarded):
                 self._keep_outside(key_class, tokens, epoch, os.urandom(32))
 
     def _keep_outside(self, key_class: str, tokens: tuple[str, ...], epoch: int, key: bytes) -> None:
-        if self._folder is not None:
+        if self.folder is not None:
             stem = self._name(key_class, tokens, epoch)
             file_key, nonce = os.urandom(32), os.urandom(12)
-            destroy(self._folder / f"{stem}.key")
-            _write(self._folder / f"{stem}.name", "\n".join((key_class, str(epoch), *tokens)).encode())
+            destroy(self.folder / f"{stem}.key")
+            _write(self.folder / f"{stem}.name", "\n".join((key_class, str(epoch), *tokens)).encode())
             sealed = ChaCha20Poly1305(file_key).encrypt(nonce, key, stem.encode())
-            _write(self._folder / f"{stem}.box", nonce + sealed)
-            save_secret(self._folder / f"{stem}.key", file_key)
+            _write(self.folder / f"{stem}.box", nonce + sealed)
+            save_secret(self.folder / f"{stem}.key", file_key)
         self._outside[key_class, tokens, epoch] = key
 
     def holds_outside(self, key_class: str, tokens: tuple[str, ...], epoch: int) -> bool:
@@ -184,11 +181,11 @@ class KeyStore(Guarded):
 
         :raises OSError: if a file could not be overwritten. The keys still exist then; call this again
         """
-        if self._folder is not None:
+        if self.folder is not None:
             for key_class in CLASSES:
                 stem = self._name(key_class, tokens, epoch)
                 for suffix in (".key", ".box", ".name"):
-                    destroy(self._folder / f"{stem}{suffix}")
+                    destroy(self.folder / f"{stem}{suffix}")
         gone = [self._outside.pop((key_class, tokens, epoch), None) for key_class in CLASSES]
         return any(key is not None for key in gone)
 
@@ -228,8 +225,8 @@ class KeyStore(Guarded):
                 raise ValueError("unknown kind of key")
         except (ValueError, WiringError) as error:
             raise FrameRejected("format", f"cannot store the key named {name[:80]!r}: {error}") from None
-        if self._folder is not None:
-            sync_folder(self._folder)
+        if self.folder is not None:
+            sync_path(self.folder)
 
     def erase(self) -> None:
         """Erase every key in memory."""
@@ -253,7 +250,5 @@ def _number(text: str, most: int) -> int:
 
 def _write(path: Path, data: bytes) -> None:
     """Write a file. It is on disk when this returns."""
-    with path.open("wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
+    path.write_bytes(data)
+    sync_path(path)

@@ -12,15 +12,18 @@ many routes there are.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import struct
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
 from meshfold.security.capability import pattern_covers
 from meshfold.security.epochs import DEPTH, OUTSIDE, Epochs, Raise, Vector
@@ -30,7 +33,17 @@ from meshfold.security.key_store import CLASSES, KeyStore
 from meshfold.security.keys import NodeKeys
 from meshfold.security.past_keys import past_slots
 
-__all__ = ("CLASSES", "KeyTree", "child_key", "commitment", "derive", "encode_path", "wrap_suite")
+__all__ = (
+    "CLASSES",
+    "KeyTree",
+    "child_key",
+    "commitment",
+    "derive",
+    "encode_path",
+    "unwrap",
+    "wrap",
+    "wrap_suite",
+)
 
 PACKET_DOMAIN: Final = b"MF1 keys"
 
@@ -48,6 +61,19 @@ Slot = tuple[str, tuple[str, ...], Vector]
 def wrap_suite() -> hpke.Suite:
     """Return the HPKE suite (RFC 9180): X25519, HKDF-SHA256 and ChaCha20-Poly1305."""
     return hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.CHACHA20_POLY1305)
+
+
+def wrap(data: bytes, public: bytes, info: bytes) -> bytes:
+    """Encrypt `data` with HPKE for the holder of an X25519 key."""
+    return wrap_suite().encrypt(data, X25519PublicKey.from_public_bytes(public), info=info)
+
+
+def unwrap(box: bytes, privates: Iterable[X25519PrivateKey], info: bytes, what: str) -> bytes:
+    """Decrypt what `wrap` made. Raises FrameRejected (`unwrap`), which names `what`, if none of the keys fits."""
+    for private in privates:
+        with contextlib.suppress(InvalidTag, ValueError):
+            return wrap_suite().decrypt(box, private, info=info)
+    raise FrameRejected("unwrap", f"{what} cannot be decrypted with this node's keys")
 
 
 def encode_path(tokens: Sequence[str]) -> bytes:
@@ -209,8 +235,7 @@ class KeyTree:
             parts.append(head + struct.pack(f">{len(vector)}H", *vector) + kc + key)
         body += b"".join(parts)
         head = voter.tag + grantee.tag + struct.pack(">Q", hlc)
-        public = X25519PublicKey.from_public_bytes(grantee.wrap_pub)
-        box = wrap_suite().encrypt(body, public, info=PACKET_DOMAIN + self._cluster + head)
+        box = wrap(body, grantee.wrap_pub, PACKET_DOMAIN + self._cluster + head)
         self.wraps += 1
         packet = head + struct.pack(">I", len(box)) + box
         return packet + keys.sign(PACKET_DOMAIN, packet)

@@ -16,8 +16,6 @@ from collections.abc import Mapping
 from itertools import pairwise
 from typing import Final
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.security.codec import Reader
@@ -25,7 +23,7 @@ from meshfold.security.epochs import ANNOUNCED_MS_MAX, DEPTH, OUTSIDE, OVERLAP_M
 from meshfold.security.fork import Guarded
 from meshfold.security.identity import Identity
 from meshfold.security.key_store import CLASSES
-from meshfold.security.key_tree import PACKET_DOMAIN, Slot, commitment, derive, wrap_suite
+from meshfold.security.key_tree import PACKET_DOMAIN, Slot, commitment, derive, unwrap
 from meshfold.security.keys import NodeKeys, verify
 
 __all__ = ("Keyring",)
@@ -116,7 +114,7 @@ class Keyring(Guarded):
         if grantee_tag != self._identity.tag:
             raise FrameRejected("unwrap", "the key packet is for another node")
         info = PACKET_DOMAIN + self._identity.cluster + packet[:24]
-        members, everything = _read_body(_unwrap(box, self._keys.wrap_privates, info))
+        members, everything = _read_body(unwrap(box, self._keys.wrap_privates, info, "the key packet"))
         at_ms = int.from_bytes(packet[16:24], "big") >> 16
         past = {
             slot: key for slot, key in everything.items() if slot[2] < self._epochs.vector(slot[1], at_ms)
@@ -282,15 +280,6 @@ class Keyring(Guarded):
 
     def __repr__(self) -> str:
         return "Keyring(REDACTED)"
-
-
-def _unwrap(box: bytes, privates: tuple[X25519PrivateKey, ...], info: bytes) -> bytes:
-    for private in privates:
-        try:
-            return wrap_suite().decrypt(box, private, info=info)
-        except (InvalidTag, ValueError):
-            continue
-    raise FrameRejected("unwrap", "the key packet cannot be decrypted with this node's keys")
 
 
 def _read_body(body: bytes) -> tuple[_Members, dict[Slot, bytes]]:

@@ -30,7 +30,6 @@ __all__ = (
     "destroy",
     "load_secret",
     "save_secret",
-    "sync_folder",
     "tag_of",
     "verify",
 )
@@ -162,15 +161,6 @@ def destroy(path: Path) -> None:
         file.flush()
         os.fsync(file.fileno())
     path.unlink(missing_ok=True)
-
-
-def sync_folder(folder: Path) -> None:
-    """Make created and removed files of a folder durable."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def check_random_source() -> None:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-from cryptography.exceptions import InvalidTag
 from meshfold._native import SectionKey
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, KeyMissing
@@ -26,7 +25,7 @@ from meshfold.security.fork import Guarded
 from meshfold.security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags, Header
 from meshfold.security.freshness import CLOCK_MS_MAX
 from meshfold.security.identity import Identity
-from meshfold.security.key_tree import wrap_suite
+from meshfold.security.key_tree import unwrap
 from meshfold.security.keyring import Keyring
 from meshfold.security.keys import NodeKeys, verify, verifying_key
 from meshfold.security.policy_keeper import PolicyKeeper
@@ -495,9 +494,6 @@ class Opener(Guarded):
             return "clock", f"{ahead_ms} ms ahead"
         return ("age", f"{-ahead_ms} ms old") if -ahead_ms > CLOCK_MS_MAX else None
 
-    def _check_life(self, header: Header, hlc: int | None) -> None:
-        self.starts.check(header.sender_tag, header.incarnation, hlc, *self._now_ms())
-
     @staticmethod
     def _split(header: Header, form: str, frame: bytes) -> tuple[bytes, bytes, bytes]:
         """Split a frame into metadata section, payload section or its digest, and signature, which may be empty.
@@ -630,16 +626,12 @@ class Opener(Guarded):
             stale = "age", "timestamps are not accepted shortly after an unclean stop"
         if stale is not None and not any_time:
             raise FrameRejected(*stale)
-        self._check_life(header, None if any_time else header.hlc)
+        hlc = None if any_time else header.hlc
+        self.starts.check(header.sender_tag, header.incarnation, hlc, *self._now_ms())
         return "" if stale is None else stale[0]
 
     def _unbox(self, sealed: bytes, info: bytes) -> bytes:
-        for private in self._keys.wrap_privates:
-            try:
-                return wrap_suite().decrypt(sealed, private, info=info + self._cluster)
-            except (InvalidTag, ValueError):
-                continue
-        raise FrameRejected("unwrap", "the frame cannot be decrypted with this node's keys")
+        return unwrap(sealed, self._keys.wrap_privates, info + self._cluster, "the frame")
 
     def _unseal(self, sealed: bytes, info: bytes, header: Header, sender: Identity) -> bytes:
         members = self._keyring.members_at(unpack_vector(header.key_epochs)[0])

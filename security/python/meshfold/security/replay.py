@@ -27,7 +27,6 @@ WINDOWS_MAX: Final = 65_536
 WINDOWS_EACH_MAX: Final = 16_384
 #: The largest accepted gap between the sequence numbers of two frames. No producer publishes so many events in between.
 SEQ_GAP_MAX: Final = 2**32
-KEY_BYTES_MAX: Final = 255
 PROVEN_MAX: Final = 4096
 _MAGIC: Final = b"RW\x01"
 Key = tuple[bytes, ...]

@@ -13,7 +13,6 @@ import hashlib
 import struct
 from typing import Any, Final
 
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshfold._native import EventFrame, RouteSeal, SectionKey
@@ -26,7 +25,7 @@ from meshfold.security.epochs import ZERO, pack_vector
 from meshfold.security.fork import Guarded
 from meshfold.security.frame import SIGNATURE_BYTES, Flags, Header
 from meshfold.security.identity import Identity
-from meshfold.security.key_tree import wrap_suite
+from meshfold.security.key_tree import wrap
 from meshfold.security.keyring import Keyring
 from meshfold.security.keys import NodeKeys
 
@@ -244,8 +243,7 @@ class Sealer(Guarded):
         header = self._control_header(
             kind, len(body) + 32 + TAG_BYTES, hlc, policy_epoch, recipient.tag
         ).encode()
-        public = X25519PublicKey.from_public_bytes(recipient.wrap_pub)
-        box = wrap_suite().encrypt(body, public, info=box_info(header, subject) + self._cluster)
+        box = wrap(body, recipient.wrap_pub, box_info(header, subject) + self._cluster)
         return header + box + self._keys.sign(SIG_DOMAIN, box_info(header, subject) + box)
 
     def seal_members(

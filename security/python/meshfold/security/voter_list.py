@@ -62,7 +62,7 @@ class VoterList:
     ) -> VoterList:
         """Create a list and sign it with the root key."""
         made = cls(root.cluster, number, now_ms, tuple(one.node_pub for one in previous), tuple(voters))
-        return replace(made, root_signature=root.sign_certificate(DOMAIN, made.head()))
+        return replace(made, root_signature=root.sign(DOMAIN, made.head()))
 
     @property
     def identities(self) -> tuple[Identity, ...]:

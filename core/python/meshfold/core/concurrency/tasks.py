@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Coroutine, Iterable
+from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 
 from meshfold.core.errors import MeshfoldError
@@ -55,9 +55,9 @@ async def _end_despite_cancellation(jobs: set[asyncio.Task[Any]]) -> None:
             await asyncio.wait(jobs, timeout=end - loop.time())
 
 
-async def first_of(*works: Coroutine[Any, Any, T]) -> T:
+async def first_of(*works: Awaitable[T]) -> T:
     """Run coroutines until one of them ends. End the others, then return its result or raise its exception."""
-    jobs = [asyncio.get_running_loop().create_task(work) for work in works]
+    jobs = [asyncio.ensure_future(work) for work in works]
     try:
         await asyncio.wait(jobs, return_when=asyncio.FIRST_COMPLETED)
         return next(job for job in jobs if job.done()).result()

@@ -5,7 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from meshfold._native import EdgeInfo, declare, edges, keys_evicted, published, retain, room_for, route_of
+from meshfold._native import (
+    EdgeInfo,
+    declare,
+    edges,
+    keys_evicted,
+    mailbox_of,
+    published,
+    retain,
+    room_for,
+    route_of,
+)
 from meshfold.core.flow import credit
 from meshfold.core.flow.connections import policy_between
 from meshfold.core.flow.failures_route import failures_route
@@ -103,7 +113,8 @@ class Flow:
 
         :raises WiringError: if no mailbox has this name
         """
-        return snapshot_of(self._graph, *mailbox_note(self._graph, name))
+        number, note = mailbox_note(self._graph, name)
+        return snapshot_of(self._graph, name, note.descriptor, mailbox_of(self._graph, number))
 
     def remove_mailbox(self, name: str) -> None:
         """Remove a mailbox by its name, like `Mailbox.close`. Waiting entries are counted as `closed`.

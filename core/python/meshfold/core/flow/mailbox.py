@@ -14,7 +14,7 @@ from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Self, TypeVar, Unpack, get_args
 
-from meshfold._native import EdgeCounters, MailboxBase, attach_mailbox, detach, mailbox_of, set_note
+from meshfold._native import EdgeCounters, MailboxBase, attach_mailbox, detach, set_note
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.errors import LeaseExpired, WiringError
@@ -411,7 +411,7 @@ class Mailbox(Edge, Generic[T]):
 
         :raises WiringError: if it is closed
         """
-        return _snapshot(self._graph, self.name, self.descriptor, self._base)
+        return snapshot_of(self._graph, self.name, self.descriptor, self._base)
 
     def close(self) -> None:
         """Remove the mailbox. Waiting entries are counted as `closed`; entries on the disk stay there. Idempotent."""
@@ -504,22 +504,12 @@ def remove_mailbox(graph: GraphBase, name: str) -> None:
     detach(graph, number)
 
 
-def snapshot_of(graph: GraphBase, number: int, note: MailboxNote) -> MailboxSnapshot:
-    """Return the present state of a mailbox.
-
-    :raises WiringError: if it was removed
-    """
-    base = mailbox_of(graph, number)
-    if base is None:
-        raise WiringError(
-            f"no mailbox is named {note.name}", fix="make it with graph.mailbox", item=note.name
-        )
-    return _snapshot(graph, note.name, note.descriptor, base)
-
-
-def _snapshot(
-    graph: GraphBase, name: str, descriptor: MailboxDescriptor, base: MailboxBase
+def snapshot_of(
+    graph: GraphBase, name: str, descriptor: MailboxDescriptor, base: MailboxBase | None
 ) -> MailboxSnapshot:
+    """Return the figures of a mailbox. Raises WiringError if `base` is None, because it was removed meanwhile."""
+    if base is None:
+        raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
     figures = base.figures()
     credit = next(row for row in credit_of_edges(graph) if row.edge == base.edge)
     groups = tuple(

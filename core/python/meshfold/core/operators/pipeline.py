@@ -179,9 +179,7 @@ class Pipeline(Generic[T]):
 
         :param of: an expression for the number to compare. None: the value itself
         """
-        config: dict[str, Any] = {"low": low, "high": high}
-        if of is not None:
-            config["of"] = of.form
+        config = {"low": low, "high": high, "of": None if of is None else of.form}
         return self.stage(Stage("hysteresis", config))
 
     def do_action(self, f: Callable[[T], Any]) -> Pipeline[T]:
@@ -421,9 +419,7 @@ class Pipeline(Generic[T]):
         :param late: the route for late events. None: they are only counted
         :raises WiringError: if `wait` is not above 0
         """
-        config: dict[str, Any] = {"capacity": capacity}
-        if wait is not None:
-            config["ns"] = nanoseconds(wait, "wait")
+        config = {"capacity": capacity, "ns": None if wait is None else nanoseconds(wait, "wait")}
         return self.stage(Stage("resequence", config, sides={"late": late} if late is not None else {}))
 
     def repair(

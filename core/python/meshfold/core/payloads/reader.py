@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshfold.core.files import sync_path
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 
 if TYPE_CHECKING:
@@ -83,9 +84,9 @@ class PayloadReader(io.RawIOBase):
         unfinished.touch(0o600)
         os.truncate(unfinished, min(self.size, unfinished.stat().st_size))
         self._complete(unfinished, progress or (lambda done: None))
-        _sync(unfinished)
+        sync_path(unfinished)
         unfinished.replace(target)
-        _sync(target.parent)
+        sync_path(target.parent)
 
     def _complete(self, path: Path, progress: Callable[[int], object]) -> None:
         from concurrent.futures import Future, ThreadPoolExecutor
@@ -107,11 +108,3 @@ class PayloadReader(io.RawIOBase):
                 file.seek(number * CHUNK_BYTES)
                 file.write(self._fetch(number))
             return file.tell()
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -111,16 +111,13 @@ def flat(count: int) -> float:
         return resident() - before
 
 
+def _number_from(*arguments: str, env: dict[str, str] | None = None) -> float:
+    return float(subprocess.check_output([sys.executable, *arguments], timeout=PROCESS_S, env=env))
+
+
 def apart(module: str, what: str, count: int) -> float:
     """Return a figure that a module measures in a process of its own."""
-    done = subprocess.run(
-        [sys.executable, "-m", module, what, str(count)],
-        check=True,
-        capture_output=True,
-        text=True,
-        timeout=PROCESS_S,
-    )
-    return float(done.stdout)
+    return _number_from("-m", module, what, str(count))
 
 
 def routes_at_rest(quick: bool) -> float:
@@ -142,17 +139,7 @@ def import_core(quick: bool) -> float:
     with tempfile.TemporaryDirectory(prefix="meshfold-bench-") as cache:
         env = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
         env["PYTHONPYCACHEPREFIX"] = cache
-        times: list[float] = []
-        for _ in range(3 if quick else 8):
-            done = subprocess.run(
-                [sys.executable, "-c", code],
-                check=True,
-                capture_output=True,
-                text=True,
-                timeout=PROCESS_S,
-                env=env,
-            )
-            times.append(float(done.stdout))
+        times = [_number_from("-c", code, env=env) for _ in range(3 if quick else 8)]
     return min(times[1:])
 
 

@@ -3,51 +3,41 @@
 from __future__ import annotations
 
 from array import array
+from functools import partial
 from time import perf_counter
 
 from meshfold.core import Event, Graph, Route, Schema, Tracing, route
 from meshfold.mesh.bench.reference import Case
 
-__all__ = ("LOCAL_CASES",)
+__all__ = ("LOCAL_CASES", "publish_rate")
 
 
 def _temperature() -> Route[float]:
     return route("bench", "thermal", "temperature", schema=Schema.float("Celsius"))
 
 
-def publish_one_observer(items: int) -> float:
-    """Publish floats one at a time to one observer in the turn."""
-    graph, temperature = Graph(), _temperature()
-    seen = 0
-
-    def observer(event: Event[float]) -> None:
-        nonlocal seen
-        seen += 1
-
-    graph.observe(temperature, observer)
+def publish_rate(graph: Graph, r: Route[float], items: int) -> float:
+    """Publish `items` values one at a time, and return the events per second."""
     begin = perf_counter()
     for i in range(items):
-        graph.publish(temperature, float(i))
-    rate = items / (perf_counter() - begin)
-    assert seen == items
-    return rate
+        graph.publish(r, float(i))
+    return items / (perf_counter() - begin)
 
 
 def publish_retained(items: int) -> float:
     """Publish floats one at a time with nobody listening."""
     graph, temperature = Graph(), _temperature()
-    begin = perf_counter()
-    for i in range(items):
-        graph.publish(temperature, float(i))
-    rate = items / (perf_counter() - begin)
+    rate = publish_rate(graph, temperature, items)
     assert graph.flow.published(temperature) == items
     return rate
 
 
-def _publish_traced(items: int, ratio: float) -> float:
+def publish_one_observer(items: int, ratio: float | None = None) -> float:
+    """Publish to one Python observer. With `ratio`, tracing is on and samples that share of the events."""
     graph, temperature = Graph(), _temperature()
     tracing = Tracing(graph)
-    tracing.start(ratio)
+    if ratio is not None:
+        tracing.start(ratio)
     seen = 0
 
     def observer(event: Event[float]) -> None:
@@ -55,23 +45,10 @@ def _publish_traced(items: int, ratio: float) -> float:
         seen += 1
 
     graph.observe(temperature, observer)
-    begin = perf_counter()
-    for i in range(items):
-        graph.publish(temperature, float(i))
-    rate = items / (perf_counter() - begin)
+    rate = publish_rate(graph, temperature, items)
     assert seen == items
     assert tracing.counts()[0] == (items if ratio else 0)
     return rate
-
-
-def publish_unsampled(items: int) -> float:
-    """As `publish_one_observer`, in a graph that is traced, where no trace is sampled."""
-    return _publish_traced(items, 0.0)
-
-
-def publish_sampled(items: int) -> float:
-    """As `publish_one_observer`, and every event leaves a record."""
-    return _publish_traced(items, 1.0)
 
 
 def publish_many_buffer(items: int) -> float:
@@ -101,8 +78,8 @@ def latest(items: int) -> float:
 
 LOCAL_CASES = (
     Case("publish to one observer", "events/s", 300_000, publish_one_observer),
-    Case("publish, traced, not sampled", "events/s", 300_000, publish_unsampled),
-    Case("publish, sampled", "events/s", 300_000, publish_sampled),
+    Case("publish, traced, not sampled", "events/s", 300_000, partial(publish_one_observer, ratio=0.0)),
+    Case("publish, sampled", "events/s", 300_000, partial(publish_one_observer, ratio=1.0)),
     Case("publish, retained", "events/s", 300_000, publish_retained),
     Case("publish_many of doubles", "events/s", 2_000_000, publish_many_buffer),
     Case("latest value", "reads/s", 300_000, latest),

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable
+from functools import partial
 from time import perf_counter
 from typing import Any
 
 from meshfold.core import Graph, Pipeline, Route, Schema, mean, route, value
+from meshfold.mesh.bench.local import publish_rate
 from meshfold.mesh.bench.reference import Case
 
 __all__ = ("OPERATOR_CASES",)
@@ -36,16 +38,10 @@ def _window(graph: Graph, source: Route[float]) -> Pipeline[Any]:
     return graph.window(source, width=1_000_000, aggregate=mean())
 
 
-def _lookup_python(graph: Graph, source: Route[float]) -> Pipeline[Any]:
+def _lookup(graph: Graph, source: Route[float], combine: Any) -> Pipeline[Any]:
     state = _route("state")
     graph.publish(state, 1.0)
-    return graph.lookup_join(source, state, combine=lambda left, right: left + right)
-
-
-def _lookup(graph: Graph, source: Route[float]) -> Pipeline[Any]:
-    state = _route("state")
-    graph.publish(state, 1.0)
-    return graph.lookup_join(source, state, combine=value[0] + value[1])
+    return graph.lookup_join(source, state, combine=combine)
 
 
 def one_at_a_time(plan: Plan) -> Callable[[int], float]:
@@ -54,10 +50,7 @@ def one_at_a_time(plan: Plan) -> Callable[[int], float]:
     def run(items: int) -> float:
         graph, source, sink = Graph(), _route("source"), _route("sink")
         plan(graph, source).into(sink)
-        begin = perf_counter()
-        for i in range(items):
-            graph.publish(source, float(i))
-        rate = items / (perf_counter() - begin)
+        rate = publish_rate(graph, source, items)
         assert graph.flow.published(sink) > 0
         return rate
 
@@ -92,10 +85,7 @@ def capacitor(items: int) -> float:
     """Publish floats one by one through a capacitor that lets everything pass at once."""
     graph, source, sink = Graph(), _route("source"), _route("sink")
     graph.capacitor(source, sink, capacity=16, immediate=True)
-    begin = perf_counter()
-    for i in range(items):
-        graph.publish(source, float(i))
-    rate = items / (perf_counter() - begin)
+    rate = publish_rate(graph, source, items)
     assert graph.flow.published(sink) == items
     return rate
 
@@ -119,8 +109,8 @@ _PLANS: tuple[tuple[str, Plan], ...] = (
     ("map/filter/map of expressions", _native),
     ("mean of the last 100", _rolling),
     ("event-time window mean", _window),
-    ("lookup join", _lookup),
-    ("lookup join, combined by a lambda", _lookup_python),
+    ("lookup join", partial(_lookup, combine=value[0] + value[1])),
+    ("lookup join, combined by a lambda", partial(_lookup, combine=lambda left, right: left + right)),
 )
 
 OPERATOR_CASES = (

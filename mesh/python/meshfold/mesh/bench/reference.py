@@ -88,9 +88,7 @@ def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> l
     for case in cases:
         items = max(1, case.items // QUICK_DIVISOR) if quick else case.items
         values: list[float] = []
-        ratios: list[float] = []
-        references: list[float] = []
-        peers: dict[str, list[tuple[float, float]]] = {name: [] for name in case.peers}
+        peers: dict[str, list[tuple[float, float]]] = {name: [] for name in ("reference", *case.peers)}
         for _ in range(1 if quick else runs):
             before = reference(REFERENCE_ITEMS // (5 if quick else 1), case.clock)
             value = case.run(items)
@@ -100,28 +98,12 @@ def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> l
                 peers[name].append((rate, (value + case.run(items)) / 2 / rate))
             after = reference(REFERENCE_ITEMS // (5 if quick else 1), case.clock)
             values.append(value)
-            references.append((before + after) / 2)
-            ratios.append(value / references[-1])
-        results.append(
-            Result(
-                case.name,
-                case.unit,
-                round(statistics.median(values), 1),
-                round(min(values), 1),
-                round(max(values), 1),
-                {"reference": round(statistics.median(ratios), 4)}
-                | {
-                    name: round(statistics.median(one[1] for one in found), 4)
-                    for name, found in peers.items()
-                },
-                len(values),
-                {"reference": round(statistics.median(references), 1)}
-                | {
-                    name: round(statistics.median(one[0] for one in found), 1)
-                    for name, found in peers.items()
-                },
-            )
-        )
+            rate = (before + after) / 2
+            peers["reference"].append((rate, value / rate))
+        peer = {name: round(statistics.median(one[0] for one in rows), 1) for name, rows in peers.items()}
+        ratio = {name: round(statistics.median(one[1] for one in rows), 4) for name, rows in peers.items()}
+        middle, low, high = (round(pick(values), 1) for pick in (statistics.median, min, max))
+        results.append(Result(case.name, case.unit, middle, low, high, ratio, len(values), peer))
     return results
 
 

@@ -70,15 +70,9 @@ def _identity(authority: Authority, keys: NodeKeys, name: str) -> Identity:
 
 
 def _grant(authority: Authority, keys: NodeKeys, actions: Action, pattern: str) -> Grant:
-    now_ms = time_ns() // 1_000_000
-    return authority.issue_grant(
-        keys.node_pub,
-        (Capability(actions, pattern),),
-        not_before_ms=now_ms - HOUR_MS,
-        not_after_ms=now_ms + 24 * HOUR_MS,
-        policy_epoch=0,
-        depth_left=2,
-    )
+    until_ms = time_ns() // 1_000_000 + 24 * HOUR_MS
+    capabilities = (Capability(actions, pattern),)
+    return authority.issue_grant(keys.node_pub, capabilities, not_after_ms=until_ms, depth_left=2)
 
 
 @cache

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.bridge.retained_client import Retained
@@ -81,7 +81,7 @@ class CatchUp:
         self._reject = reject
         self._producers: dict[Producer, _State] = {}
         self._subscribed = asyncio.Event()
-        self._jobs: set[asyncio.Task[None]] = set()
+        self._jobs = BackgroundTasks()
         #: queries that were not answered
         self.unanswered = 0
 
@@ -148,9 +148,7 @@ class CatchUp:
     def _ask(self, producer: Producer, state: _State) -> None:
         state.asking = True
         state.asked_s = asyncio.get_running_loop().time()
-        job = asyncio.get_running_loop().create_task(self._catch_up(producer, state))
-        self._jobs.add(job)
-        job.add_done_callback(self._jobs.discard)
+        self._jobs.start(self._catch_up(producer, state))
 
     async def _catch_up(self, producer: Producer, state: _State) -> None:
         await self._subscribed.wait()
@@ -197,4 +195,4 @@ class CatchUp:
 
     async def close(self) -> None:
         """Cancel the queries. Idempotent."""
-        await end_jobs(self._jobs)
+        await self._jobs.close()

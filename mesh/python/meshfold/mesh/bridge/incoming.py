@@ -22,6 +22,7 @@ from meshfold.core.errors import (
     TaintExceeded,
     WouldBlock,
 )
+from meshfold.core.kernel.edge import sum_counters
 from meshfold.core.model.registry import FrameKind, Taint
 from meshfold.core.ports import Message, Subscribed
 from meshfold.core.schema import rewrite_payloads
@@ -439,16 +440,11 @@ class IncomingBridge(Bridge):
         """Over all producers: `frames`, `delivered`, `dropped` by reason, `held` events that wait for credit, `credit_words`
         (messages sent), and `unanswered` queries for retained values.
         """
-        delivered = 0
-        dropped: dict[str, int] = {}
-        for producer in self.inlet.producers():
-            delivered += producer.counters.delivered
-            for reason, count in producer.counters.dropped.items():
-                dropped[reason] = dropped.get(reason, 0) + count
+        total = sum_counters([producer.counters for producer in self.inlet.producers()])
         return {
             "frames": self._frames,
-            "delivered": delivered,
-            "dropped": dropped,
+            "delivered": total.delivered,
+            "dropped": total.dropped,
             "held": self.inlet.held,
             "credit_words": self._credit.sent,
             "unanswered": self._catch_up.unanswered,

@@ -12,7 +12,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.runtime.directory import Directory
@@ -126,7 +126,7 @@ class RetainedClient:
         self._requester = requester
         self._directory = directory
         self._queues: dict[bytes, deque[_Fetch]] = {}
-        self._jobs: set[asyncio.Task[None]] = set()
+        self._jobs = BackgroundTasks()
 
     async def fetch(self, owner: bytes, address: str, form: Literal["d", "m"], after: int = 0) -> Retained:
         """Fetch the newest event of every key of a route from the owner with this tag.
@@ -142,9 +142,7 @@ class RetainedClient:
         queue = self._queues.get(owner)
         if queue is None:
             queue = self._queues[owner] = deque()
-            job = loop.create_task(self._run(owner, queue))
-            self._jobs.add(job)
-            job.add_done_callback(self._jobs.discard)
+            self._jobs.start(self._run(owner, queue))
         queue.append(fetch)
         return await fetch.result
 
@@ -198,7 +196,7 @@ class RetainedClient:
 
     async def close(self) -> None:
         """Cancel the queries."""
-        await end_jobs(self._jobs)
+        await self._jobs.close()
 
 
 def _rows(answer: dict[str, Any], count: int) -> list[dict[str, Any]]:

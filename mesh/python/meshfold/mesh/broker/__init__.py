@@ -4,9 +4,7 @@ from meshfold.mesh.broker.jwt import (
     BrokerAccounts,
     Permissions,
     account_update_subject,
-    key_text,
     mint_account,
-    mint_operator,
     mint_user,
 )
 from meshfold.mesh.broker.server import EmbeddedServer, find_server, guarded, server_version
@@ -18,9 +16,7 @@ __all__ = (
     "account_update_subject",
     "find_server",
     "guarded",
-    "key_text",
     "mint_account",
-    "mint_operator",
     "mint_user",
     "server_version",
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections import Counter
 from functools import partial
@@ -9,7 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.cli import (
     backup,
@@ -40,7 +41,7 @@ from meshfold.mesh.cli.causes import cause_lines, silent_in
 from meshfold.mesh.cli.completion import completion, prepare
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
-from meshfold.mesh.cli.options import AsJson, Call, LogFormat, LogLevel, on_mesh
+from meshfold.mesh.cli.options import AsJson, Call, HealthListen, LogFormat, LogLevel, on_mesh
 from meshfold.mesh.cli.support import (
     configure_logs,
     drop_unwritable_output,
@@ -113,10 +114,7 @@ def up(
     otlp: Annotated[
         str | None, typer.Option("--otlp", help="post traces to this receiver, such as http://127.0.0.1:4318")
     ] = None,
-    health_listen: Annotated[
-        str | None,
-        typer.Option("--health-listen", help="address of health and metrics, such as 127.0.0.1:8080"),
-    ] = None,
+    health_listen: HealthListen = None,
     with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
 ) -> None:
     """Run a whole sealed mesh on this machine.
@@ -153,10 +151,7 @@ def up(
         )
         return await supervisor.run()
 
-    if live is not None:
-        with live:
-            code, document = asyncio.run(run())
-    else:
+    with live or contextlib.nullcontext():
         code, document = asyncio.run(run())
     emit(document, as_json=as_json, lines=_summary)
     raise typer.Exit(code)
@@ -188,16 +183,12 @@ def why(
 
     Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys; print(json.load(sys.stdin)['id'])")
     """
-    tree = call.run(lambda node: _awaited(node.why(event)))
+    tree = call.run(lambda node: node.why(event))
     silent = sorted(silent_in(tree))
     url = f"{jaeger.rstrip('/')}/trace/{tree['trace']}" if jaeger and tree.get("trace") else None
     link = [f"trace, if it was sampled: {url}"] if url else []
     call.emit({**tree, "trace_url": url}, lambda found: [*cause_lines(found), *unanswered(silent), *link])
     raise typer.Exit(exit_code(silent, holds=tree["known"]))
-
-
-async def _awaited(reply: Any) -> Any:
-    return await reply
 
 
 @audit.command()
@@ -209,7 +200,7 @@ def flow(call: Call) -> None:
 
     Example: meshfold audit flow
     """
-    document = call.run(lambda node: _awaited(node.audit_flow()))
+    document = call.run(lambda node: node.audit_flow())
 
     def lines(found: dict[str, Any]) -> list[str]:
         lives = Counter((row["route"], row["reader"]) for row in found["routes"])
@@ -278,7 +269,6 @@ def version(as_json: AsJson = False) -> None:
     from importlib.metadata import version as installed
 
     from meshfold._native import VERSION
-    from meshfold.core.errors import ConfigError
     from meshfold.mesh.broker import server_version
 
     try:
@@ -313,32 +303,18 @@ def bench(
 
     Example: meshfold bench local --quick
     """
-    from meshfold.core.errors import ConfigError
-    from meshfold.mesh.bench import (
-        DURABLE_FIGURES,
-        GROWTH_FIGURES,
-        LOCAL_CASES,
-        OPERATOR_CASES,
-        SEAL_CASES,
-        WIRE_CASES,
-        durable_cases,
-        run_cases,
-        run_failover,
-        run_figures,
-        run_latency,
-        with_peers,
-    )
-    from meshfold.mesh.bench.actors import ACTOR_CASES, ACTOR_FIGURES
+    from meshfold.mesh.bench import actors, durable, failover, growth, latency, local, operators, seal, wire
+    from meshfold.mesh.bench.peers import with_peers
+    from meshfold.mesh.bench.reference import run_cases, run_figures
 
-    everything = (*LOCAL_CASES, *OPERATOR_CASES, *ACTOR_CASES, *SEAL_CASES, *WIRE_CASES)
-    cases = {
-        "local": (*LOCAL_CASES, *OPERATOR_CASES),
-        "actors": ACTOR_CASES,
-        "seal": SEAL_CASES,
-        "mesh": WIRE_CASES,
+    suites = {
+        "local": (*local.LOCAL_CASES, *operators.OPERATOR_CASES),
+        "actors": actors.ACTOR_CASES,
+        "seal": seal.SEAL_CASES,
+        "mesh": wire.WIRE_CASES,
         "durable": (),
-        "all": everything,
-    }.get(what)
+    }
+    cases = [case for suite in suites.values() for case in suite] if what == "all" else suites.get(what)
     if cases is None:
         raise ConfigError(
             f"no benchmark {what!r}", fix="local, actors, seal, mesh, durable or all", item=what
@@ -346,15 +322,15 @@ def bench(
     beside, missing = with_peers(cases) if peers and what not in ("mesh", "durable") else (cases, [])
     results = run_cases(beside, quick=quick)
     if what in ("local", "all"):
-        results += run_figures(GROWTH_FIGURES, quick=quick)
+        results += run_figures(growth.GROWTH_FIGURES, quick=quick)
     if what in ("actors", "all"):
-        results += run_figures(ACTOR_FIGURES, quick=quick, runs=1)
+        results += run_figures(actors.ACTOR_FIGURES, quick=quick, runs=1)
     if what in ("mesh", "all"):
-        latencies, absent = run_latency(quick=quick, peers=peers)
-        results, missing = results + latencies + run_failover(quick=quick), missing + absent
+        latencies, absent = latency.run_latency(quick=quick, peers=peers)
+        results, missing = results + latencies + failover.run_failover(quick=quick), missing + absent
     if what in ("durable", "all"):
-        results += run_cases(durable_cases(peers=peers), quick=quick, runs=3)
-        results += run_figures(DURABLE_FIGURES, quick=quick)
+        results += run_cases(durable.durable_cases(peers=peers), quick=quick, runs=3)
+        results += run_figures(durable.DURABLE_FIGURES, quick=quick)
     document = {"results": [result.document() for result in results], "missing": missing}
     emit(
         document,

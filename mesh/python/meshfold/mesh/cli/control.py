@@ -25,16 +25,13 @@ def usage(call: Call) -> None:
     Example: meshfold control usage
     """
 
-    async def work(node: Any) -> dict[str, Any]:
-        return await ask_voters(node, "log_usage", timeout_s=ASK_S)
-
     def lines(found: dict[str, Any]) -> list[str]:
         rows = sorted(found["owners"], key=lambda row: -row["bytes"])
         return [f"{row['owner']:<24} {row['bytes']:>12,} bytes in {row['keys']:,} keys" for row in rows] or [
             "no application keeps anything there"
         ]
 
-    call.emit(call.run(work), lines)
+    call.emit(call.run(lambda node: ask_voters(node, "log_usage", timeout_s=ASK_S)), lines)
 
 
 @app.command()

@@ -32,9 +32,11 @@ Pattern = Annotated[
     ),
 ]
 NodeName = Annotated[str, typer.Argument(help="name of a member")]
-Chosen_Actions = Annotated[
-    list[str], typer.Option("--action", help="META_READ, PAYLOAD_OPEN, OWN, LEAD, ...")
+Caveats = Annotated[
+    list[str] | None,
+    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, epochs=A..B, since-ms=N"),
 ]
+Actions = Annotated[list[str], typer.Option("--action", help="META_READ, PAYLOAD_OPEN, OWN, LEAD, ...")]
 
 
 @app.command("ls")
@@ -110,7 +112,7 @@ def issue(
     call: Call,
     node_name: NodeName,
     pattern: Pattern,
-    action: Chosen_Actions,
+    action: Actions,
     for_: Annotated[str, typer.Option("--for", help="how long it holds")] = "1d",
     fresh: Annotated[
         bool,
@@ -121,10 +123,7 @@ def issue(
     delegate: Annotated[
         int, typer.Option("--delegate", help="links its holder and those below may add", min=0, max=1)
     ] = 0,
-    caveat: Annotated[
-        list[str] | None,
-        typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, epochs=A..B, since-ms=N"),
-    ] = None,
+    caveat: Caveats = None,
 ) -> None:
     """Sign a grant and note it in the control log; its holder has it at once if it runs, else from its next start.
 
@@ -132,7 +131,7 @@ def issue(
     """
     from meshfold.mesh.cli.issuer_context import issuing_context
     from meshfold.mesh.enrolment import AuthorityFolder
-    from meshfold.security import AT_ONCE, Capability, Caveat, CaveatKind
+    from meshfold.security import Capability, Caveat, CaveatKind
     from meshfold.security.key_tree import path_of
 
     actions = _action(action) | (Action.DELEGATE if delegate else Action(0))
@@ -153,7 +152,6 @@ def issue(
         grant = issuer.issue_grant(
             await key_of(node, chosen, node_name),
             (Capability(actions, text, limits),),
-            not_before_ms=AT_ONCE,
             not_after_ms=now_ms + int(seconds * 1000),
             policy_epoch=node.session.runtime.policy_epoch,
             depth_left=delegate,
@@ -251,12 +249,9 @@ def attenuate(
         str, typer.Argument(help="whom to pass it on to: node's public key in hex, see `status --json`")
     ],
     pattern: Pattern,
-    action: Chosen_Actions,
+    action: Actions,
     for_: Annotated[str, typer.Option("--for", help="how long it holds, at most as long as yours")] = "1d",
-    caveat: Annotated[
-        list[str] | None,
-        typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, epochs=A..B, since-ms=N"),
-    ] = None,
+    caveat: Caveats = None,
     folder: Annotated[Path | None, typer.Option("--dir", help="folder of the node that holds it")] = None,
     out: Annotated[
         Path | None, typer.Option("--out", help="write the grant here; default: print it in hex")

@@ -14,10 +14,10 @@ import typer
 from meshfold.core.errors import ConfigError, NoQuorum, TransportClosed, TransportTimeout
 from meshfold.mesh.cli.health import health
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
-from meshfold.mesh.cli.options import AsJson, Call, Chosen
+from meshfold.mesh.cli.options import AsJson, Call, Chosen, HealthListen
 from meshfold.mesh.cli.support import emit, parse_duration, say
 from meshfold.mesh.cli.voters import ask_voters
-from meshfold.mesh.files import read_named, read_named_text
+from meshfold.mesh.files import as_config_error, read_named, read_named_text
 
 __all__ = ("app", "node_app")
 
@@ -293,10 +293,8 @@ def invite(
         "uses": uses,
     }
     if out is not None:
-        try:
+        with as_config_error("write the token"):
             write_private(out, token.encode().encode() + b"\n")
-        except OSError as error:
-            raise ConfigError(f"cannot write {out}: {error.strerror}", item="--out") from error
         emit(document, as_json=as_json, lines=lambda found: [f"token of {name} in {out}"])
         return
     emit({**document, "token": token.encode()}, as_json=as_json, lines=lambda found: [found["token"]])
@@ -371,10 +369,7 @@ def run(
         str | None, typer.Option("--app", help="sampler, reader or package.module:function")
     ] = None,
     read: Annotated[list[str] | None, typer.Option("--read", help="a route to bridge in")] = None,
-    health_listen: Annotated[
-        str | None,
-        typer.Option("--health-listen", help="address of health and metrics, such as 127.0.0.1:8080"),
-    ] = None,
+    health_listen: HealthListen = None,
     log_level: Annotated[str | None, typer.Option("--log-level", help="debug, info, warning, error")] = None,
     log_format: Annotated[str | None, typer.Option("--log-format", help="text or json")] = None,
     wait: Annotated[

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import os
 import signal
@@ -52,58 +53,34 @@ async def _run(
     app: Any,
     wait_s: float,
 ) -> None:
-    running = _Running()
-    server = None
-    if settings.health_listen is not None:
-        from meshfold.mesh.telemetry.health_pages import serve_health
-
-        server = serve_health(settings.health_listen, running.vitals, lambda: running.started)
-        say(f"health on http://{server.address}/readyz?verbose")
-    try:
-        await _join_and_run(config, options, settings, folder, app, running, wait_s)
-    finally:
-        if server is not None:
-            await asyncio.to_thread(server.close)
-
-
-@dataclasses.dataclass
-class _Running:
-    """The state shown by the health pages. They are served from before the node joins until it has drained."""
-
+    """Serve the health pages, join if the folder has no identity, and run the node."""
     node: Node | None = None
-    started: bool = False
+    started = asyncio.Event()
 
-    async def vitals(self) -> dict[str, dict[str, Any] | None]:
-        return {} if self.node is None else {self.node.name: self.node.vitals()}
-
-
-async def _join_and_run(
-    config: Path | None,
-    options: dict[str, Any],
-    settings: NodeSettings,
-    folder: Path,
-    app: Any,
-    state: _Running,
-    wait_s: float,
-) -> None:
-    if not (folder / "context.json").exists() and not MemberFolder.exists(folder):
-        await _join(settings, folder, wait_s)
-    context, settings = find_mesh(None, config, options)
-    name = settings.name or context.member or Identity.parse(context.voters[0]).name
-    lock = FolderLock(_folder_of(context, name), f"process that runs {name}").acquire()
-    node = state.node = await asyncio.to_thread(Node, name, context, wait_s=wait_s)
-    announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
+    async def vitals() -> dict[str, dict[str, Any] | None]:
+        return {} if node is None else {node.name: node.vitals()}
 
     async def ready(running: Node) -> None:
         announced.save()
-        say(f"{name} runs in mesh {context.mesh} as {running.id}")
-        state.started = True
+        say(f"{running.name} runs in mesh {announced.mesh} as {running.id}")
+        started.set()
 
-    try:
+    async with contextlib.AsyncExitStack() as stack:
+        if settings.health_listen is not None:
+            from meshfold.mesh.telemetry.health_pages import serve_health
+
+            server = serve_health(settings.health_listen, vitals, started.is_set)
+            stack.push_async_callback(asyncio.to_thread, server.close)
+            say(f"health on http://{server.address}/readyz?verbose")
+        if not (folder / "context.json").exists() and not MemberFolder.exists(folder):
+            await _join(settings, folder, wait_s)
+        context, settings = find_mesh(None, config, options)
+        name = settings.name or context.member or Identity.parse(context.voters[0]).name
+        stack.enter_context(FolderLock(_folder_of(context, name), f"process that runs {name}"))
+        node = await asyncio.to_thread(Node, name, context, wait_s=wait_s)
+        announced = dataclasses.replace(context, pid=os.getpid(), created_ns=time.time_ns())
+        stack.callback(announced.unlink)
         await run_node(node, app, on_ready=ready)
-    finally:
-        announced.unlink()
-        lock.release()
 
 
 def _folder_of(context: Context, name: str) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
@@ -15,7 +15,7 @@ from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
 from meshfold.mesh.cli.support import configure_logs, emit
 
-__all__ = ("AsJson", "Call", "Chosen", "LogFormat", "LogLevel", "on_mesh")
+__all__ = ("AsJson", "Call", "Chosen", "HealthListen", "LogFormat", "LogLevel", "on_mesh")
 
 AsJson = Annotated[bool, typer.Option("--json", help="one JSON document on stdout")]
 Chosen = Annotated[
@@ -35,6 +35,9 @@ Creds = Annotated[
 LogLevel = Annotated[
     str | None, typer.Option("--log-level", help="debug, info, warning or error; default: warning")
 ]
+HealthListen = Annotated[
+    str | None, typer.Option("--health-listen", help="address of health and metrics, such as 127.0.0.1:8080")
+]
 LogFormat = Annotated[str | None, typer.Option("--log-format", help="text or json; default: text")]
 
 
@@ -49,7 +52,7 @@ class Call:
 
     def run(
         self,
-        work: Callable[[Any], Coroutine[Any, Any, Any]],
+        work: Callable[[Any], Awaitable[Any]],
         *,
         publishing: bool = False,
         needs_keys: bool = True,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import sys
 from collections.abc import AsyncIterator
@@ -237,55 +238,34 @@ def publish(
 
     async def work(node: Any) -> dict[str, Any]:
         rows: list[dict[str, str]] = []
-        publisher: _Publisher | None = None
-        try:
+        r: Route[Any] | None = None
+        async with contextlib.AsyncExitStack() as stack:
             async for where, text in _texts(value):
                 item = _value(text, where)
-                if publisher is None:
-                    publisher = await _Publisher.open(node, await _outgoing(node, address, schema, item))
+                if r is None:
+                    r = await _outgoing(node, address, schema, item)
+                    if address.variant != "request":
+                        stack.push_async_callback((await node.share(r).ready()).close)
                 try:
-                    rows.append(await publisher.put(item))
+                    rows.append(await _put(node, r, item))
                 except EncodeError as error:
                     raise EncodeError(f"{where}: {error.what}", fix=error.fix, route=address.short) from None
                 if not call.as_json:
                     sys.stdout.write(" ".join(rows[-1].values()) + "\n")
                     sys.stdout.flush()
-        finally:
-            if publisher is not None:
-                await publisher.close()
         found: dict[str, Any] = {"route": address.short, "events": [row["event"] for row in rows]}
         return found | ({"writes": rows} if address.variant == "request" else {})
 
     call.emit(call.run(work, publishing=True), lambda found: [])
 
 
-class _Publisher:
-    """Publishes values on a shared route, or sends them to the owner of a request route."""
-
-    def __init__(self, node: Any, route: Route[Any], bridge: Any) -> None:
-        self._node = node
-        self._route = route
-        self._bridge = bridge
-
-    @classmethod
-    async def open(cls, node: Any, route: Route[Any]) -> _Publisher:
-        if route.addr.variant == "request":
-            return cls(node, route, None)
-        bridge = node.share(route)
-        await bridge.ready()
-        return cls(node, route, bridge)
-
-    async def put(self, item: Any) -> dict[str, str]:
-        """Send a value. Return the id of its event, and for a request its owner and state."""
-        if self._bridge is not None:
-            return {"event": (await self._node.graph.apublish(self._route, item)).id}
-        answer = await self._node.request(self._route, item)
-        said = {"event": answer.write, "state": answer.state, "owner": answer.owner}
-        return said | ({"value": json.dumps(answer.value, default=str)} if answer.value is not None else {})
-
-    async def close(self) -> None:
-        if self._bridge is not None:
-            await self._bridge.close()
+async def _put(node: Any, r: Route[Any], item: Any) -> dict[str, str]:
+    """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
+    if r.addr.variant != "request":
+        return {"event": (await node.graph.apublish(r, item)).id}
+    answer = await node.request(r, item)
+    said = {"event": answer.write, "state": answer.state, "owner": answer.owner}
+    return said | ({"value": json.dumps(answer.value, default=str)} if answer.value is not None else {})
 
 
 async def _texts(value: str) -> AsyncIterator[tuple[str, str]]:

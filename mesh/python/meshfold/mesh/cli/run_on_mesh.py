@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import GrantDenied, TransportClosed
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.context import Context
@@ -27,7 +27,7 @@ ALIVE_S = 0.5
 def run_on_mesh(
     context: str | None,
     options: Mapping[str, Any],
-    work: Callable[[Any], Coroutine[Any, Any, Any]],
+    work: Callable[[Any], Awaitable[Any]],
     *,
     publishing: bool,
     needs_keys: bool = True,
@@ -42,7 +42,7 @@ def run_on_mesh(
 
 
 async def _run(
-    context: Context, work: Callable[[Any], Coroutine[Any, Any, Any]], *, quiet: bool, needs_keys: bool
+    context: Context, work: Callable[[Any], Awaitable[Any]], *, quiet: bool, needs_keys: bool
 ) -> Any:
     name = context.member or OPERATOR
     if quiet and context.member and context.authority_dir is not None:
@@ -57,29 +57,17 @@ async def _run(
                 action="META_READ",
                 route=">",
             )
-        task, end = asyncio.create_task(work(node)), asyncio.create_task(_end_of(context))
-        try:
-            await asyncio.wait({task, end}, return_when=asyncio.FIRST_COMPLETED)
-            if task.done():
-                return task.result()
-        finally:
-            await end_jobs((task, end))
-        raise TransportClosed(
-            f"the mesh {context.mesh} has ended",
-            fix="start it again",
-            address=context.url,
-            because="ended",
-        )
+        return await first_of(work(node), _end_of(context))
 
 
 async def _end_of(context: Context) -> None:
-    """Return when the local process of the mesh has exited. Never return for a mesh that runs elsewhere."""
-    while True:
-        await asyncio.sleep(ALIVE_S)
-        try:
+    """Raise TransportClosed when the process that runs an embedded mesh has ended."""
+    with contextlib.suppress(ProcessLookupError):
+        while True:
+            await asyncio.sleep(ALIVE_S)
             if context.embedded:
-                os.kill(context.pid, 0)
-        except ProcessLookupError:
-            return
-        except PermissionError:
-            continue
+                with contextlib.suppress(PermissionError):
+                    os.kill(context.pid, 0)
+    raise TransportClosed(
+        f"the mesh {context.mesh} has ended", fix="start it again", address=context.url, because="ended"
+    )

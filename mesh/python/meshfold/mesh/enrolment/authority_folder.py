@@ -17,7 +17,7 @@ import os
 import shutil
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +25,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.broker import BrokerAccounts, Permissions, account_update_subject, mint_account, mint_user
-from meshfold.mesh.files import write_private
+from meshfold.mesh.files import as_config_error, write_private
 from meshfold.mesh.transport import Login
 from meshfold.security import Authority, Issuer, seal_secret, unseal_secret
 from meshfold.security.keys import destroy, load_secret, save_secret
@@ -41,6 +41,8 @@ SYSTEM_LOGIN_S: Final = 60
 #: Keys of the issuer beside `account.key`, which signs users: one signs newer accounts, the other logs in to update them.
 OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
+#: The fields of `BrokerAccounts` that `broker.json` has in hex.
+_HEX_FIELDS: Final = ("account_pub", "system_pub")
 #: Logins of retired nodes issued before this time are refused, which is all of them. Seconds since 1970.
 FOR_GOOD_S: Final = 2**40
 #: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
@@ -76,24 +78,12 @@ class RootLock:
 
         :raises ConfigError: if the file exists, or cannot be written
         """
-        try:
+        with as_config_error("write the key file"):
             save_secret(path, os.urandom(32))
-        except OSError as error:
-            raise ConfigError(
-                f"cannot write the key file {path}: {error.strerror}", item=str(path)
-            ) from error
         return cls.file(path)
 
     def __repr__(self) -> str:
         return "RootLock(REDACTED)"
-
-
-class _Broker(msgspec.Struct, forbid_unknown_fields=True):
-    operator_jwt: str
-    account_jwt: str
-    account_pub: str
-    system_jwt: str = ""
-    system_pub: str = ""
 
 
 class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
@@ -130,11 +120,9 @@ class AuthorityFolder:
             raise ConfigError(
                 f"{path} already holds an authority", fix="choose another folder", item=str(path)
             )
-        try:
+        with as_config_error("write the authority"):
             (path / "issuer").mkdir(parents=True, exist_ok=True, mode=0o700)
             (path / "invites").mkdir(exist_ok=True, mode=0o700)
-        except OSError as error:
-            raise ConfigError(f"cannot write {path}: {error.strerror}", item=str(path)) from error
         path.chmod(0o700)
         authority = Authority.generate(cluster)
         keys = [Ed25519PrivateKey.generate().private_bytes_raw() for _ in range(5)]
@@ -165,14 +153,9 @@ class AuthorityFolder:
         """
         issuer = Issuer.load(path / "issuer")
         try:
-            broker = msgspec.json.decode((path / "broker.json").read_bytes(), type=_Broker)
-            accounts = BrokerAccounts(
-                broker.operator_jwt,
-                broker.account_jwt,
-                bytes.fromhex(broker.account_pub),
-                broker.system_jwt,
-                bytes.fromhex(broker.system_pub),
-            )
+            fields = msgspec.json.decode((path / "broker.json").read_bytes(), type=dict[str, str])
+            keys = {name: bytes.fromhex(fields[name]) for name in _HEX_FIELDS if name in fields}
+            accounts = msgspec.convert(fields | keys, BrokerAccounts)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             raise ConfigError(f"{path / 'broker.json'} cannot be used: {error}", item=str(path)) from None
         folder = cls(path, issuer, accounts, load_secret(path / "issuer" / "account.key"))
@@ -242,12 +225,8 @@ class AuthorityFolder:
 
         :raises ConfigError: if the lock is the wrong one
         """
-        try:
+        with as_config_error("read the root key"):
             sealed = (self.path / "root.sealed").read_bytes()
-        except OSError as error:
-            raise ConfigError(
-                f"cannot read {self.path / 'root.sealed'}: {error.strerror}", item=str(self.path)
-            ) from error
         secret = unseal_secret(sealed, passphrase=lock.passphrase, key=lock.key)
         if len(secret) != SECRET_BYTES:
             raise ConfigError("the sealed root is of another format", item=str(self.path))
@@ -361,11 +340,5 @@ class AuthorityFolder:
 
 
 def _write_broker(path: Path, accounts: BrokerAccounts) -> None:
-    broker = _Broker(
-        accounts.operator_jwt,
-        accounts.account_jwt,
-        accounts.account_pub.hex(),
-        accounts.system_jwt,
-        accounts.system_pub.hex(),
-    )
-    write_private(path / "broker.json", msgspec.json.encode(broker))
+    keys = {name: getattr(accounts, name).hex() for name in _HEX_FIELDS}
+    write_private(path / "broker.json", msgspec.json.encode(asdict(accounts) | keys))

@@ -27,11 +27,11 @@ from meshfold.mesh.enrolment.local_enrolment import (
 )
 from meshfold.mesh.enrolment.member_folder import MemberFile
 from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
-from meshfold.mesh.files import write_private
+from meshfold.mesh.files import as_config_error, write_private
 from meshfold.mesh.folders import state_folder
 from meshfold.mesh.subjects import Subjects
 from meshfold.mesh.transport import check_urls
-from meshfold.security import AT_ONCE, Authority, Identity
+from meshfold.security import Authority, Identity
 from meshfold.security.voter_list import Voter, VoterList
 
 __all__ = ("NewMesh", "init_mesh")
@@ -183,34 +183,19 @@ def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Conte
     identity, trust, subjects = read_identity(folder), authority.issuer.trust, Subjects(context.cluster)
     assert identity is not None
     grant = authority.issuer.issue_grant(
-        identity.node_pub,
-        capabilities_for(identity.name),
-        not_before_ms=AT_ONCE,
-        not_after_ms=now_ms + GRANT_MS,
-        policy_epoch=0,
+        identity.node_pub, capabilities_for(identity.name), not_after_ms=now_ms + GRANT_MS
     )
     save_grants(folder, (grant,))
     login = sign_login(authority, identity, (grant,), subjects, context.voters, now_ms)
     narrow = narrow_login(authority, identity, subjects, context.voters)
     write_private(folder / "login.jwt", login.encode())
     write_private(folder / "narrow.jwt", narrow.encode())
-    member = MemberFile(
-        context.mesh,
-        context.cluster,
-        context.url,
-        context.site,
-        trust.identity_root,
-        trust.grant_root,
-        trust.certificates,
-        context.voters,
-    )
+    member = MemberFile.of(context.mesh, context.url, context.site, trust, context.voters)
     write_private(folder / "member.json", msgspec.json.encode(member))
 
 
 def _write_conf(path: Path, conf: str) -> None:
     """Write the configuration so that another user's server can read it, such as from the volume of a container."""
-    try:
+    with as_config_error("write the server's configuration"):
         write_private(path, conf.encode())
         path.chmod(0o644)
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}", item="--server-config") from error

@@ -18,7 +18,7 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.broker import Permissions
 from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.files import write_private
+from meshfold.mesh.files import as_config_error, write_private
 from meshfold.mesh.subjects import Subjects, cluster_text
 from meshfold.security import Capability
 from meshfold.security.join import SECRET_BYTES, JoinToken
@@ -30,7 +30,6 @@ INVITES_MAX: Final = 10_000
 KEPT_MS: Final = 30 * 86_400_000
 #: Nodes that one token may admit. Each is stored with its answer.
 USES_MAX: Final = 1000
-ROLES: Final = ("node", "operator")
 #: Appended to the name of a withdrawn token's file.
 WITHDRAWN: Final = ".withdrawn"
 
@@ -161,10 +160,8 @@ class Invites:
         :raises ConfigError: if it cannot be written
         """
         path = self._folder / invite.token.id.hex()
-        try:
+        with as_config_error("write the invite"):
             write_private(path, msgspec.msgpack.encode(invite))
-        except OSError as error:
-            raise ConfigError(f"cannot write the invite {path}: {error.strerror}", item=str(path)) from error
 
     def withdraw(self, beginning: str) -> Invite:
         """Delete a token, named by its id or the beginning of it. Nodes that joined with it stay members.

@@ -32,7 +32,7 @@ from meshfold.mesh.enrolment.local_enrolment import (
 from meshfold.mesh.enrolment.member_folder import MemberFile
 from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.subjects import Subjects
-from meshfold.security import AT_ONCE, Capability, Grant, Identity
+from meshfold.security import Capability, Grant, Identity
 from meshfold.security.join import (
     UNKNOWN_ANSWER,
     JoinRequest,
@@ -229,13 +229,7 @@ class JoinServer:
             not_after_ms=now_ms + IDENTITY_MS,
         )
         grants = [
-            issuer.issue_grant(
-                identity.node_pub,
-                capabilities,
-                not_before_ms=AT_ONCE,
-                not_after_ms=now_ms + GRANT_MS,
-                policy_epoch=0,
-            )
+            issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)
             for capabilities in (self._capabilities(invite, name), *map(ownership_of, invite.owners))
             if capabilities
         ]
@@ -244,16 +238,7 @@ class JoinServer:
         narrow = narrow_login(self._authority, identity, self._subjects, voters)
         trust = issuer.trust
         document = JoinDocument(
-            member=MemberFile(
-                mesh=token.mesh,
-                cluster=token.cluster,
-                url=token.url or self._url,
-                site=self._subjects.site,
-                identity_root=trust.identity_root,
-                grant_root=trust.grant_root,
-                certificates=trust.certificates,
-                voters=voters,
-            ),
+            member=MemberFile.of(token.mesh, token.url or self._url, self._subjects.site, trust, voters),
             identity=identity.raw,
             grants=[grant.raw for grant in grants],
             login_jwt=login,

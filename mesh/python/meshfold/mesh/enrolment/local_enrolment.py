@@ -28,7 +28,7 @@ from meshfold.mesh.enrolment.restart_state import RestartState
 from meshfold.mesh.files import write_private
 from meshfold.mesh.subjects import Subjects
 from meshfold.mesh.transport import Login
-from meshfold.security import AT_ONCE, Capability, Grant, Identity, NodeKeys, Trust
+from meshfold.security import Capability, Grant, Identity, NodeKeys, Trust
 
 __all__ = (
     "capabilities_for",
@@ -57,13 +57,9 @@ class LocalStore:
     def __init__(self, authority: AuthorityFolder, folder: Path, keys: NodeKeys) -> None:
         self._authority = authority
         self._folder = folder
-        self._restart_state = RestartState(folder)
+        #: What the node remembers over its restarts.
+        self.restart_state = RestartState(folder)
         self._keys = keys
-
-    @property
-    def restart_state(self) -> RestartState:
-        """What the node remembers over its restarts."""
-        return self._restart_state
 
     def login(
         self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
@@ -234,13 +230,7 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
     known = Grant.parse(own.read_bytes()) if own.exists() else None
     holds = known is not None and known.not_after_ms > now_ms and known.capabilities == capabilities
     if capabilities and not revoked and not holds:
-        grant = authority.issuer.issue_grant(
-            identity.node_pub,
-            capabilities,
-            not_before_ms=AT_ONCE,
-            not_after_ms=now_ms + GRANT_MS,
-            policy_epoch=0,
-        )
+        grant = authority.issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)
         write_private(own, grant.raw)
     store = LocalStore(authority, folder, keys)
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
@@ -254,9 +244,7 @@ def grant_locally(
     grant = AuthorityFolder.open(context.authority_dir).issuer.issue_grant(
         enrol_locally(context, name, now_ms).identity.node_pub,
         tuple(capabilities),
-        not_before_ms=AT_ONCE,
         not_after_ms=now_ms + valid_ms,
-        policy_epoch=0,
     )
     save_grants(context.state_dir / "nodes" / escape_token(name), [grant])
     return grant

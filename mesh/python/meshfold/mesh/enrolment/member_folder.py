@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import msgspec
@@ -45,6 +45,11 @@ class MemberFile(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     certificates: tuple[bytes, ...]
     voters: tuple[bytes, ...]
 
+    @classmethod
+    def of(cls, mesh: str, url: str, site: str, trust: Trust, voters: tuple[bytes, ...]) -> MemberFile:
+        """Return the file for a new member of the mesh that `trust` describes."""
+        return cls(mesh=mesh, url=url, site=site, voters=voters, **asdict(trust))
+
     def trust(self) -> Trust:
         """The roots that the node pins."""
         return Trust(self.cluster, self.identity_root, self.grant_root, self.certificates)
@@ -57,7 +62,8 @@ class MemberFolder:
     path: Path
     keys: NodeKeys
     file: MemberFile
-    _restart_state: RestartState
+    #: What the node remembers over its restarts.
+    restart_state: RestartState
 
     @classmethod
     def exists(cls, path: Path) -> bool:
@@ -83,11 +89,6 @@ class MemberFolder:
         except msgspec.MsgspecError as error:
             raise ConfigError(f"{path / 'member.json'} is damaged: {error}", item=str(path)) from None
         return cls(path, NodeKeys.load(path), file, RestartState(path))
-
-    @property
-    def restart_state(self) -> RestartState:
-        """What the node remembers over its restarts."""
-        return self._restart_state
 
     def context(self) -> Context:
         """The context with which nodes and commands find the mesh."""
@@ -173,7 +174,7 @@ class MemberFolder:
         """Save renewed identities of the voters."""
         fresh = msgspec.structs.replace(MemberFolder.open(self.path).file, voters=voters)
         write_private(self.path / "member.json", msgspec.json.encode(fresh))
-        MemberFolder(self.path, self.keys, fresh, self._restart_state).context().save(link=False)
+        MemberFolder(self.path, self.keys, fresh, self.restart_state).context().save(link=False)
 
     def disable(self, hashes: Iterable[bytes]) -> None:
         """Disable revoked grants."""

@@ -30,7 +30,8 @@ class RestartState:
     """The files of one node. One process at a time may use them."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        #: The folder of the files.
+        self.folder = folder
         #: changes files in the background; None for a node that changes nothing on disk
         self.writer: FileWriter | None = None
         self._lock = FolderLock(
@@ -39,11 +40,6 @@ class RestartState:
             name="running",
             fix="stop that one, or take another name: two processes with one identity are a clone",
         )
-
-    @property
-    def folder(self) -> Path:
-        """The folder of the files."""
-        return self._folder
 
     def acquire(self) -> None:
         """Become the one process that runs as this node. Idempotent.
@@ -69,13 +65,13 @@ class RestartState:
             predecessor, windows = last.incarnation, self._read("windows") or b""
             at_hlc = max(at_hlc, last.hlc + 1)
         record = StartRecord.issue(keys, cluster, incarnation, predecessor, at_hlc)
-        (self._folder / "windows").unlink(missing_ok=True)
+        (self.folder / "windows").unlink(missing_ok=True)
         # This also syncs the folder, and with it the removal of the windows.
         self._write("start", record.raw)
         return record, windows
 
     def _last_start(self, raw: bytes, keys: NodeKeys, cluster: bytes) -> StartRecord:
-        path = self._folder / "start"
+        path = self.folder / "start"
         try:
             last = StartRecord.parse(raw, cluster=cluster)
         except FrameRejected as error:
@@ -86,7 +82,7 @@ class RestartState:
             ) from None
         if last.node_pub != keys.node_pub:
             raise ConfigError(
-                f"{self._folder} holds the state of another node: {last.tag.hex()}, and not {keys.tag.hex()}",
+                f"{self.folder} holds the state of another node: {last.tag.hex()}, and not {keys.tag.hex()}",
                 fix="run each node in its own folder, and copy none into another's",
                 item="start",
             )
@@ -114,7 +110,7 @@ class RestartState:
         own only in the grace period.
         """
         if self.writer is not None:
-            self.writer.put(self._folder / "policy", raw)
+            self.writer.put(self.folder / "policy", raw)
 
     def wrap(self, keys: NodeKeys, cluster: bytes) -> WrapRecord | None:
         """The record of the current wrapping key, if the first one was ever replaced."""
@@ -141,7 +137,7 @@ class RestartState:
     @property
     def shredded_path(self) -> Path:
         """The file with the erased epochs."""
-        return self._folder / "shredded"
+        return self.folder / "shredded"
 
     def shredded(self) -> frozenset[str]:
         """The epochs erased here, as `ADDRESS EPOCH`."""
@@ -155,12 +151,12 @@ class RestartState:
 
     def _read(self, name: str) -> bytes | None:
         try:
-            return (self._folder / name).read_bytes()
+            return (self.folder / name).read_bytes()
         except FileNotFoundError:
             return None
 
     def _write(self, name: str, data: bytes) -> None:
-        write_private(self._folder / name, data)
+        write_private(self.folder / name, data)
 
     def close(self) -> None:
         """Finish background writes, and let another process run as this node. Blocks. Idempotent."""

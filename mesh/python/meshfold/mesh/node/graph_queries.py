@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 from meshfold.core import Address, Event, Graph, Route
-from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
 from meshfold.core.query import COMMANDS
 from meshfold.core.query.asking import watch as answer_watch
 from meshfold.mesh.broker.jwt import RESPONSE_S
 from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.runtime.authorization import require_action
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
@@ -63,8 +64,7 @@ class GrantedSight:
     def require_address(self, action: Action, address: Address) -> None:
         """As `require`."""
         for one in self._needed(action, address):
-            if not (decision := self._book.decide(self._sender.tag, action, one)).allowed:
-                raise self._denied(action, one.short, decision.because)
+            self._book.require(self._sender.tag, action, one)
 
     def opens(self, event: Event[Any]) -> bool:
         """Whether a grant of the sender opens an event. The event is taken off the budget of the grant.
@@ -85,20 +85,8 @@ class GrantedSight:
 
         :raises GrantDenied: if none does
         """
-        grants = self._book.grants_of(self._sender.tag)
-        held = any(action in part.actions for grant in grants for part in grant.leaf.capabilities)
-        if not self._own and not held:
-            raise self._denied(action, "", f"no grant with {action.name}")
-
-    def _denied(self, action: Action, text: str, because: str) -> GrantDenied:
-        return GrantDenied(
-            f"{self._sender.name} may not {action.name} {text or 'here'}: {because}",
-            fix=f"issue: meshfold grant issue {self._sender.name} {text or 'ROUTE'} --action {action.name}",
-            principal=self._sender.name,
-            action=action.name,
-            route=text,
-            because=because,
-        )
+        if not self._own:
+            require_action(self._book, self._sender, action, f"{action.name} here")
 
 
 def answer_graph_queries(runtime: Runtime, responder: Responder, graph_of: Callable[[object], Graph]) -> None:
@@ -107,29 +95,19 @@ def answer_graph_queries(runtime: Runtime, responder: Responder, graph_of: Calla
     :param graph_of: returns the graph that the argument `task` names
     """
 
-    def handler(name: str) -> Any:
-        async def answer(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-            sight = GrantedSight(runtime, sender)
+    async def answer(name: str, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        graph, sight, fields = graph_of(args.get("task")), GrantedSight(runtime, sender), _plain(args)
+        if name == "watch":
+            del fields["after"]
+            # In the loop: a watch waits, so many of them would use up the threads.
+            found = await answer_watch(graph, sight, fields.pop("limit"), fields, WATCH_S_MAX)
+        else:
             # In a thread, so that a long answer does not delay the bridges.
-            found = await asyncio.to_thread(
-                graph_of(args.get("task")).query, name, sight=sight, **_plain(args)
-            )
-            document: dict[str, Any] = msgspec.to_builtins(found)
-            return document
-
-        return answer
-
-    async def watch(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        taken = _plain(args)
-        del taken["after"]
-        sight = GrantedSight(runtime, sender)
-        found = await answer_watch(graph_of(args.get("task")), sight, taken.pop("limit"), taken, WATCH_S_MAX)
-        document: dict[str, Any] = msgspec.to_builtins(found)
-        return document
+            found = await asyncio.to_thread(graph.query, name, sight=sight, **fields)
+        return dict(msgspec.to_builtins(found))
 
     for name in GRAPH_COMMANDS:
-        # A watch waits, so many of them would use up the threads.
-        responder.answers(name, watch if name == "watch" else handler(name))
+        responder.answers(name, partial(answer, name))
 
 
 def _plain(args: dict[str, Any]) -> dict[str, Any]:

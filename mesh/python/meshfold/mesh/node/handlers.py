@@ -11,10 +11,11 @@ import os
 import shutil
 import socket
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 
 from meshfold.core import Address, Event, event_document
-from meshfold.core.errors import GrantDenied, WiringError
+from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.flow_totals import totals_of
@@ -30,7 +31,11 @@ from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import administers, require_admin
+from meshfold.mesh.runtime.authorization import (
+    administers,
+    missing_grant,
+    require_admin,
+)
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.telemetry import find_trace, trace_document
 from meshfold.mesh.voter.voter_services import VoterServices
@@ -103,29 +108,12 @@ class NodeHandlers:
     def _require_any_grant(self, sender: Identity) -> None:
         runtime = self._runtime
         if not runtime.is_ours(sender) and not runtime.book.grants_of(sender.tag):
-            raise GrantDenied(
-                f"{sender.name} holds no grant in this mesh",
-                fix=f"issue one: meshfold grant issue {sender.name} ROUTE --action META_READ",
-                principal=sender.name,
-                action="VALIDATE",
-                route="",
-            )
+            raise missing_grant(sender, Action.META_READ, "", "query this mesh")
 
     async def status(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `status`: this node, the members it knows, and its problems."""
         self._require_any_grant(sender)
         runtime, control = self._runtime, self._voter.control
-        members = [
-            {
-                "name": one.name,
-                "id": one.id,
-                "incarnation": one.incarnation,
-                "alive": one.alive,
-                "left": one.left,
-                "age_ms": one.age_ms,
-            }
-            for one in runtime.directory.members()
-        ]
         return {
             "name": runtime.name,
             "id": runtime.identity.tag.hex(),
@@ -137,7 +125,7 @@ class NodeHandlers:
             "disk": self._disk(),
             "now_ms": runtime.clock.now_ms(),
             "delay_ms": max(runtime.problems.delays_ms),
-            "members": members,
+            "members": [asdict(one) for one in runtime.directory.members()],
             "groups": await control.groups() if control is not None else [],
             "campaigns": self._electorate.campaigns(),
             "problems": self._problems(),

@@ -5,7 +5,7 @@ It is made in the node's event loop, so that the figures are consistent. There i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from meshfold.mesh.bridge.bridges import Bridges
@@ -76,44 +76,29 @@ class MetricsSnapshot:
             "voter": {"trouble": control.log.trouble()} if control is not None else None,
         }
 
-    def _bridge_rows(self) -> list[dict[str, Any]]:
-        rows: list[dict[str, Any]] = []
-        graph, now_ns = self._runtime.graph, self._runtime.clock.mono_ns()
+    def _bridge_rows(self) -> Iterator[dict[str, Any]]:
+        now_ns = self._runtime.clock.mono_ns()
+
+        def row(bridge: Any, direction: str, **own: Any) -> dict[str, Any]:
+            counters = bridge.counters
+            return {
+                "route": bridge.route.text,
+                "dir": direction,
+                "state": bridge.state,
+                "events": counters["delivered"],
+                "frames": counters["frames"],
+                "pending": counters["pending"] if direction == "out" else 0,
+                "dropped": counters["dropped"],
+                "keys_evicted": self._runtime.graph.flow.keys_evicted(bridge.route),
+                **own,
+            }
+
         for out in self._bridges.outgoing.values():
-            counters = out.counters
-            rows.append(
-                {
-                    "route": out.route.text,
-                    "dir": "out",
-                    "state": out.state,
-                    "events": counters["delivered"],
-                    "frames": counters["frames"],
-                    "pending": counters["pending"],
-                    "dropped": counters["dropped"],
-                    "stalled_s": round(out.stalled_s(), 3),
-                    "keys_evicted": graph.flow.keys_evicted(out.route),
-                    "rate_hz": None,
-                    "latency": None,
-                }
-            )
+            yield row(out, "out", stalled_s=round(out.stalled_s(), 3), rate_hz=None, latency=None)
         for into in self._bridges.readers():
-            counters = into.counters
-            rows.append(
-                {
-                    "route": into.route.text,
-                    "dir": "in",
-                    "state": into.state,
-                    "events": counters["delivered"],
-                    "frames": counters["frames"],
-                    "pending": 0,
-                    "dropped": counters["dropped"],
-                    "stalled_s": 0.0,
-                    "keys_evicted": graph.flow.keys_evicted(into.route),
-                    "rate_hz": into.rate.rate_hz(now_ns),
-                    "latency": into.rate.histogram(),
-                }
+            yield row(
+                into, "in", stalled_s=0.0, rate_hz=into.rate.rate_hz(now_ns), latency=into.rate.histogram()
             )
-        return rows
 
     def _queue_rows(self) -> list[dict[str, Any]]:
         """Local edges, summed by route and kind, because a program may open and close any number of streams."""

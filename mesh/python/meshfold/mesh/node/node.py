@@ -408,7 +408,8 @@ class Node:
     @property
     def control_log(self) -> NodeLog:
         """The control log of the mesh: small, linearizable and durable. Use it for settings and coordination, not for data."""
-        return NodeLog(lambda: self._running().control_log, self._reply)
+        session = self._running
+        return NodeLog(lambda: session().voter_client, lambda: session().voter.log_status(), self._reply)
 
     def election(self, name: str) -> Election:
         """An election of the mesh: any node may be a candidate, one leads at a time, and each leader gets a fencing token.
@@ -643,7 +644,7 @@ class Node:
 
     def _reply(self, work: Any) -> Reply[Any]:
         check_process(self._pid, work)
-        if self._loop is None:
+        if self._loop is None or self._loop.is_closed():
             work.close()
             self._running()
         assert self._loop is not None

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import parse_event_id
+from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
 from meshfold.mesh.lineage import DEPTH_MAX, EVENTS_MAX
@@ -91,9 +92,7 @@ class Producers:
                     if (tree := await answer) is not None:
                         return tree
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await end_jobs(tasks)
         return {}
 
 

@@ -22,6 +22,7 @@ from meshfold.core.errors import ConfigError, DecodeError, FrameRejected, Schema
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, Subscribed
+from meshfold.mesh.files import as_config_error
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Grant
 
@@ -102,10 +103,8 @@ async def begin_recording(runtime: Runtime, route: Route[Any], path: Path) -> Re
     """Record a route from now on. See `Node.record`."""
     runtime.book.require(runtime.identity.tag, Action.META_READ, route.addr)
     whole = runtime.book.decide(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
-    try:
+    with as_config_error("write the recording"):
         file = path.open("xb")
-    except OSError as error:
-        raise ConfigError(f"cannot write the recording {path}: {error.strerror}", item=str(path)) from error
     address = route.address.encode()
     file.write(MAGIC + struct.pack(">H", len(address)) + address)
     recording = Recording(runtime, route, "d" if whole else "m", path, file)
@@ -123,10 +122,8 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
 
     :raises ConfigError: if the file is not a recording of the route
     """
-    try:
+    with as_config_error("read the recording"):
         file = path.open("rb")
-    except OSError as error:
-        raise ConfigError(f"cannot read the recording {path}: {error.strerror}", item=str(path)) from error
     with file:
         head = file.read(len(MAGIC) + 2)
         size = struct.unpack(">H", head[-2:])[0] if len(head) == len(MAGIC) + 2 else 0

@@ -38,7 +38,6 @@ from meshfold.mesh.node.voter_watch import VoterWatch
 from meshfold.mesh.payloads.client import PayloadClient
 from meshfold.mesh.payloads.server import PayloadServer
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.control_log import RemoteLog
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -113,7 +112,6 @@ class Session:
         )
         self.write_client = WriteClient(runtime, requester, bridges.write_servers, discovery.seek_owner)
         self.electorate = MeshElectorate(voters)
-        self.control_log = RemoteLog(voters, voter.log_status)
         self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable)
         self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
         self.handlers = NodeHandlers(

@@ -19,6 +19,7 @@ from meshfold.core.actors import Blueprint
 from meshfold.core.actors.names import unknown
 from meshfold.core.actors.spec import NetworkTemplate
 from meshfold.core.errors import ConfigError, PackRefused, WiringError
+from meshfold.core.files import sync_path
 from meshfold.mesh.clocks import HybridClock
 from meshfold.mesh.config.settings import load_pack_settings
 from meshfold.mesh.files import write_private
@@ -29,7 +30,6 @@ from meshfold.mesh.packs.pack import Pack
 from meshfold.mesh.packs.templates import check_declaration, install, make
 from meshfold.mesh.runtime.audit_log import AuditLog
 from meshfold.security import NodeKeys
-from meshfold.security.keys import sync_folder
 from meshfold.security.pack_key import is_pack_key
 
 __all__ = ("Packs",)
@@ -231,7 +231,7 @@ class Packs:
             fresh, made = scratch / "keys", NodeKeys.generate()
             fresh.mkdir(mode=0o700)
             made.save(fresh)
-            sync_folder(fresh)
+            sync_path(fresh)
             write_private(self.folder / "audit.pub", made.node_pub)
             fresh.rename(keys)
         log = AuditLog(NodeKeys.load(keys), HybridClock(SystemClock()))

@@ -19,8 +19,8 @@ from types import ModuleType
 from typing import Any, Final
 
 from meshfold.core.errors import PackRefused
+from meshfold.core.files import sync_path
 from meshfold.mesh.packs.archive import read_archive
-from meshfold.security.keys import sync_folder
 from meshfold.security.pack_key import pack_digest
 
 __all__ = ("Wheel",)
@@ -68,7 +68,7 @@ class Wheel:
                 file.flush()
                 os.fsync(file.fileno())
         for folder, _, _ in os.walk(self._site):
-            sync_folder(Path(folder))
+            sync_path(Path(folder))
 
     def load(self, name: str) -> object:
         """Import the object of an entry point.

@@ -1,4 +1,4 @@
-"""The control log as any node can use it: `RemoteLog` sends queries to the voters, `NodeLog` wraps it for users.
+"""`NodeLog`: the control log as any node can use it, through queries to the voters.
 
 Reads are linearizable: the voter that answers proves that it leads. Each change has an id, so repeating it after a lost answer
 does not apply it twice.
@@ -26,7 +26,7 @@ from meshfold.mesh.records import VALUE_BYTES_MAX
 from meshfold.mesh.reply import Reply
 from meshfold.mesh.rpc.voter_client import VoterClient
 
-__all__ = ("NodeLog", "RemoteLog")
+__all__ = ("NodeLog",)
 
 #: Timeout of one query, and of a whole call, in seconds.
 ASK_S: Final = 2.0
@@ -40,15 +40,85 @@ SNAPSHOT_ATTEMPTS_MAX: Final = 8
 TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader)
 
 
-class RemoteLog:
-    """The control log over queries to its voters. Implements `meshfold.core.ports.ControlLog`.
+class NodeLog:
+    """The control log for users of a node. Each call returns a `Reply`: await it, or call its `result()`.
 
-    :param status: the last known state of the voters' group
+    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other owners if it was
+    granted that.
     """
 
-    def __init__(self, voters: VoterClient, status: Callable[[], LogStatus]) -> None:
+    def __init__(
+        self,
+        voters: Callable[[], VoterClient],
+        status: Callable[[], LogStatus],
+        run: Callable[[Coroutine[Any, Any, Any]], Reply[Any]],
+    ) -> None:
         self._voters = voters
         self._status = status
+        self._run = run
+
+    def get(self, key: str) -> Reply[Versioned | None]:
+        """Return the value as of now, or None.
+
+        :raises GrantDenied: if this node may not read the key
+        :raises TransportTimeout, NoQuorum: if the voters do not answer
+        """
+        return self._run(self._get(key))
+
+    def put(self, key: str, value: bytes) -> Reply[int]:
+        """Write a value and return the index of the change, which is committed and fsynced on return.
+
+        After `TransportTimeout` or `NoQuorum` it is unknown whether the change was applied. It is never applied twice.
+
+        :raises GrantDenied: if this node may not write the key
+        :raises NoQuorum: if it could not be stored
+        :raises TooLarge: if the value exceeds 512 KiB, or the state is full; nothing was written
+        :raises TransportTimeout, NoQuorum: if the voters do not answer
+        :raises WiringError: if the key does not belong to an application
+        """
+        return self._run(self._submit(Op.PUT, key, value))
+
+    def delete(self, key: str) -> Reply[int]:
+        """Delete a key and return the index of the change. A missing key is no error. Raises as `put`."""
+        return self._run(self._submit(Op.DELETE, key))
+
+    def compare_and_set(self, key: str, value: bytes, version: int) -> Reply[int | None]:
+        """Write only if the key's version is `version` (0: absent). Return the index, or None. Raises as `put`."""
+        return self._run(self._submit(Op.COMPARE_AND_SET, key, value, version))
+
+    def snapshot(self, prefix: str) -> Reply[Mapping[str, Versioned]]:
+        """Return the keys that begin with `prefix`, with their values at one index.
+
+        :raises GrantDenied: if this node may not read those keys
+        :raises TransportTimeout, NoQuorum: if the voters do not answer
+        """
+        return self._run(self._snapshot(prefix))
+
+    async def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
+        """Yield the committed changes after an index, of keys that begin with `prefix`: in order, without gaps.
+
+        It continues after an outage of the voters. If they no longer have the oldest changes, the current values come first.
+
+        :raises GrantDenied: if this node may not read those keys
+        """
+        while True:
+            try:
+                answer = await self._voters().ask_once("log_watch", {"prefix": prefix, "after": after}, ASK_S)
+            except (*TRANSIENT, NoQuorum):
+                await asyncio.sleep(RETRY_S)
+                continue
+            for index, key, value in answer["changes"]:
+                yield Change(int(index), str(key), None if value is None else base64.b64decode(value))
+            after = max(after, int(answer["upto"]))
+            if not answer["changes"]:
+                await asyncio.sleep(PAUSE_S)
+
+    def status(self) -> LogStatus:
+        """The last known state of the group. Never waits.
+
+        :raises WiringError: if the node is not connected
+        """
+        return self._status()
 
     async def _ask(self, command: str, args: dict[str, Any]) -> dict[str, Any]:
         """Ask until there is an answer, for at most `CALL_S`.
@@ -61,18 +131,13 @@ class RemoteLog:
         deadline = loop.time() + CALL_S
         while True:
             try:
-                return await self._voters.ask(command, args, ASK_S)
+                return await self._voters().ask(command, args, ASK_S)
             except TRANSIENT:
                 if loop.time() + PAUSE_S >= deadline:
                     raise
             await asyncio.sleep(PAUSE_S)
 
-    async def get(self, key: str) -> Versioned | None:
-        """Return the value as of now, or None.
-
-        :raises GrantDenied: if this node may not read the key
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
-        """
+    async def _get(self, key: str) -> Versioned | None:
         found = await self._ask("log_get", {"key": key})
         if found["version"] == 0:
             return None
@@ -96,56 +161,7 @@ class RemoteLog:
         index = (await self._ask("log_submit", args))["index"]
         return None if index is None else int(index)
 
-    async def put(self, key: str, value: bytes) -> int:
-        """Write a value and return the index of the change, which is committed and fsynced on return.
-
-        After `TransportTimeout` or `NoQuorum` it is unknown whether the change was applied. It is never applied twice.
-
-        :raises GrantDenied: if this node may not write the key
-        :raises NoQuorum: if it could not be stored
-        :raises TooLarge: if the value exceeds 512 KiB, or the state is full; nothing was written
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
-        :raises WiringError: if the key does not belong to an application
-        """
-        index = await self._submit(Op.PUT, key, value)
-        assert index is not None
-        return index
-
-    async def delete(self, key: str) -> int:
-        """Delete a key and return the index of the change. A missing key is no error. Raises as `put`."""
-        index = await self._submit(Op.DELETE, key)
-        assert index is not None
-        return index
-
-    async def compare_and_set(self, key: str, value: bytes, version: int) -> int | None:
-        """Write only if the key's version is `version` (0: absent). Return the index, or None. Raises as `put`."""
-        return await self._submit(Op.COMPARE_AND_SET, key, value, version)
-
-    async def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
-        """Yield the committed changes after an index, of keys that begin with `prefix`: in order, without gaps.
-
-        It continues after an outage of the voters. If they no longer have the oldest changes, the current values come first.
-
-        :raises GrantDenied: if this node may not read those keys
-        """
-        while True:
-            try:
-                answer = await self._voters.ask_once("log_watch", {"prefix": prefix, "after": after}, ASK_S)
-            except (*TRANSIENT, NoQuorum):
-                await asyncio.sleep(RETRY_S)
-                continue
-            for index, key, value in answer["changes"]:
-                yield Change(int(index), str(key), None if value is None else base64.b64decode(value))
-            after = max(after, int(answer["upto"]))
-            if not answer["changes"]:
-                await asyncio.sleep(PAUSE_S)
-
-    async def snapshot(self, prefix: str = "") -> Mapping[str, Versioned]:
-        """Return the keys that begin with `prefix`, with their values at one index.
-
-        :raises GrantDenied: if this node may not read those keys
-        :raises TransportTimeout, NoQuorum: if the voters do not answer
-        """
+    async def _snapshot(self, prefix: str) -> Mapping[str, Versioned]:
         for _ in range(SNAPSHOT_ATTEMPTS_MAX):
             items: dict[str, Versioned] = {}
             cursor = ""
@@ -160,52 +176,3 @@ class RemoteLog:
             except QueueFull:
                 continue
         raise NoQuorum("the voters change too often to read a snapshot", fix="try again", group="control")
-
-    def status(self) -> LogStatus:
-        """The last known state of the group. Never waits."""
-        return self._status()
-
-
-class NodeLog:
-    """The control log for users of a node. Each call returns a `Reply`: await it, or call its `result()`.
-
-    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other owners if it was
-    granted that.
-    """
-
-    def __init__(
-        self, log: Callable[[], RemoteLog], run: Callable[[Coroutine[Any, Any, Any]], Reply[Any]]
-    ) -> None:
-        self._log = log
-        self._run = run
-
-    def get(self, key: str) -> Reply[Versioned | None]:
-        """The current value, or None. Linearizable. Raises as `RemoteLog.get`."""
-        return self._run(self._log().get(key))
-
-    def put(self, key: str, value: bytes) -> Reply[int]:
-        """Write a value. The result is the index of the change, committed and fsynced. Raises as `RemoteLog.put`."""
-        return self._run(self._log().put(key, value))
-
-    def delete(self, key: str) -> Reply[int]:
-        """Delete a key. Raises as `RemoteLog.put`."""
-        return self._run(self._log().delete(key))
-
-    def compare_and_set(self, key: str, value: bytes, version: int) -> Reply[int | None]:
-        """Write only if the key's version is `version` (0: absent). The index, or None. Raises as `RemoteLog.put`."""
-        return self._run(self._log().compare_and_set(key, value, version))
-
-    def snapshot(self, prefix: str) -> Reply[Mapping[str, Versioned]]:
-        """Return the keys that begin with `prefix`, with their values at one index. Raises as `RemoteLog.snapshot`."""
-        return self._run(self._log().snapshot(prefix))
-
-    def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
-        """Committed changes in order, without gaps, for `async for` in the node's event loop. Raises as `RemoteLog.watch`."""
-        return self._log().watch(prefix, after=after)
-
-    def status(self) -> LogStatus:
-        """The last known state of the group. Never waits.
-
-        :raises WiringError: if the node is not connected
-        """
-        return self._log().status()

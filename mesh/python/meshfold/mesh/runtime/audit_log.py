@@ -143,17 +143,8 @@ class AuditLog:
     def _signed(self, noted: OrderedDict[_Entry, _Noted]) -> bytes:
         """The entries as lines, with a signed head."""
         lines = [
-            self._chain.entry(
-                found.first_ms,
-                who=entry.who,
-                action=entry.action,
-                route=entry.route,
-                allowed=entry.allowed,
-                because=entry.because,
-                grant=entry.grant,
-                count=found.count,
-            )
-            for entry, found in noted.items()
+            self._chain.entry(one.first_ms, **entry._asdict(), count=one.count)
+            for entry, one in noted.items()
         ]
         head = self._chain.head(self._keys, self._clock.now_ms())
         assert head is not None

@@ -6,6 +6,7 @@ KEY_ADMIN on `>`.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -19,6 +20,7 @@ __all__ = (
     "administers",
     "grants_about",
     "holds_action",
+    "missing_grant",
     "patterns_of",
     "require_action",
     "require_admin",
@@ -60,13 +62,7 @@ def require_admin(book: GrantBook, member: Identity, to: str, patterns: Iterable
     """
     missing = [pattern for pattern in patterns if not administers(book, member, (pattern,))]
     if missing:
-        raise GrantDenied(
-            f"{member.name} may not {to}: it holds no grant with KEY_ADMIN on {missing[0]}",
-            fix=f"issue one: meshfold grant issue {member.name} '{missing[0]}' --action KEY_ADMIN",
-            principal=member.name,
-            action=Action.KEY_ADMIN.name or "",
-            route=missing[0],
-        )
+        raise missing_grant(member, Action.KEY_ADMIN, missing[0], to)
 
 
 def holds_action(book: GrantBook, member: Identity, action: Action) -> bool:
@@ -84,12 +80,16 @@ def require_action(book: GrantBook, member: Identity, action: Action, to: str) -
     :param to: what it asks for, in words
     :raises GrantDenied: if it does not
     """
-    if holds_action(book, member, action):
-        return
-    raise GrantDenied(
-        f"{member.name} may not {to}: it holds no grant with {action.name}",
-        fix=f"issue one: meshfold grant issue {member.name} ROUTE --action {action.name}",
+    if not holds_action(book, member, action):
+        raise missing_grant(member, action, "", to)
+
+
+def missing_grant(member: Identity, action: Action, pattern: str, to: str) -> GrantDenied:
+    """Return the error for a member that may not do `to`. `pattern` is empty if a grant for any route would do."""
+    return GrantDenied(
+        f"{member.name} may not {to}: it holds no grant with {action.name}{pattern and f' on {pattern}'}",
+        fix=f"issue one: meshfold grant issue {member.name} {shlex.quote(pattern or 'ROUTE')} --action {action.name}",
         principal=member.name,
         action=action.name,
-        route="",
+        route=pattern,
     )

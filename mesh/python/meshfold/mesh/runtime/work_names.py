@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from meshfold.consensus import check_name
 from meshfold.core import Address, Route, Schema
-from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
+from meshfold.mesh.runtime.authorization import missing_grant
 from meshfold.security import GrantBook, Identity
 
 __all__ = ("TaskName", "require_work", "work_pattern")
@@ -67,11 +67,4 @@ def require_work(book: GrantBook, member: Identity, work: str, *actions: Action)
     """
     address = _address(work, "main", "state")
     if not any(book.decide(member.tag, action, address).allowed for action in actions):
-        pattern, action = work_pattern(work), actions[0].name
-        raise GrantDenied(
-            f"{member.name} may not take part in {work}: it holds no grant with {action} on {pattern}",
-            fix=f"to allow it, run: meshfold grant issue {member.name} '{pattern}' --action {action}",
-            principal=member.name,
-            action=action,
-            route=pattern,
-        )
+        raise missing_grant(member, actions[0], work_pattern(work), f"take part in {work}")

@@ -6,8 +6,11 @@ labels.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any, Final, cast
 
 from meshfold.core.model.registry import DROP_REASONS, REJECT_REASONS
 from prometheus_client import CollectorRegistry
@@ -21,8 +24,8 @@ __all__ = ("content_type", "render")
 #: Maximum number of routes or members of a node with series of their own.
 SERIES_MAX: Final = 500
 OTHER: Final = "other"
-
-Row = tuple[Sequence[str], float]
+#: Reasons have a series before they occur, because Prometheus sees no increase in the first sample of a series.
+_FROM_ZERO: Final[dict[str, tuple[str, ...]]] = {"dropped": DROP_REASONS, "rejected": REJECT_REASONS}
 
 
 def content_type(accept: str) -> str:
@@ -46,33 +49,38 @@ class _Collector:
         yield from _route_metrics(self._nodes)
         yield from _outbox_metrics(self._nodes)
         yield from _work_metrics(self._nodes)
-        yield from _refusal_metrics(self._nodes)
         yield from _mesh_metrics(self._nodes)
 
 
-def _counter(name: str, text: str, labels: Sequence[str], rows: Iterable[Row]) -> Metric:
-    return _filled(CounterMetricFamily(name, text, labels=labels), rows)
+@dataclass(frozen=True)
+class _Table:
+    """Rows of figures, each with the values of its labels. A metric shows one field of all rows.
 
+    Rows with equal labels are summed, such as those of `other`. A figure that is None is left out. With `by`, the field is a
+    dict of figures, and its keys are the values of the further label `by`. Fields in ms are shown in seconds.
+    """
 
-def _gauge(name: str, text: str, labels: Sequence[str], rows: Iterable[Row]) -> Metric:
-    return _filled(GaugeMetricFamily(name, text, labels=labels), rows)
+    labels: tuple[str, ...]
+    rows: list[tuple[tuple[str, ...], dict[str, Any]]]
 
+    def gauge(self, name: str, field: str, text: str, by: str = "") -> Metric:
+        return self._metric(GaugeMetricFamily, name, field, text, by)
 
-def _filled(family: Any, rows: Iterable[Row]) -> Metric:
-    """Add the rows to a metric family. Rows with equal labels are summed, such as those of `other`."""
-    sums: dict[tuple[str, ...], float] = {}
-    for labels, value in rows:
-        key = tuple(labels)
-        sums[key] = sums.get(key, 0) + value
-    for key, value in sums.items():
-        family.add_metric(key, value)
-    found: Metric = family
-    return found
+    def counter(self, name: str, field: str, text: str, by: str = "") -> Metric:
+        return self._metric(CounterMetricFamily, name, field, text, by)
 
-
-def _from_zero(reasons: Iterable[str], counts: dict[str, int]) -> Iterable[tuple[str, int]]:
-    """Add the reasons that never occurred. Prometheus sees no increase in the first sample of a series."""
-    return (dict.fromkeys(reasons, 0) | counts).items()
+    def _metric(self, kind: Any, name: str, field: str, text: str, by: str) -> Metric:
+        sums: defaultdict[tuple[str, ...], float] = defaultdict(float)
+        for key, row in self.rows:
+            if by:
+                for label, value in (dict.fromkeys(_FROM_ZERO.get(field, ()), 0) | row[field]).items():
+                    sums[*key, label] += value
+            elif row[field] is not None:
+                sums[key] += row[field]
+        family = kind(name, text, labels=(*self.labels, by) if by else self.labels)
+        for key, value in sums.items():
+            family.add_metric(key, value / 1000 if field.endswith("_ms") else value)
+        return cast("Metric", family)
 
 
 def _with_exemplars(family: Metric, nodes: list[dict[str, Any]]) -> Metric:
@@ -91,142 +99,103 @@ def _named(rows: Sequence[dict[str, Any]], key: str) -> dict[str, str]:
 
 
 def _node_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    info = ("node", "mesh", "id", "incarnation")
-    yield _gauge("meshfold_node_info", "What runs.", info, (([n[key] for key in info], 1) for n in nodes))
-    yield _gauge(
-        "meshfold_start_time_seconds",
-        "When the node started, Unix time.",
-        ("node",),
-        (((n["node"],), n["started_ms"] / 1000) for n in nodes),
-    )
-    yield _gauge(
-        "meshfold_broker_connected",
-        "Whether the broker is connected.",
-        ("node",),
-        (((n["node"],), float(n["connected"])) for n in nodes),
-    )
-    yield _gauge(
+    labels = ("node", "mesh", "id", "incarnation")
+    info = _Table(labels, [(tuple(n[key] for key in labels), {"runs": 1}) for n in nodes])
+    yield info.gauge("meshfold_node_info", "runs", "What runs.")
+    each = _Table(("node",), [((n["node"],), n) for n in nodes])
+    yield each.gauge("meshfold_start_time_seconds", "started_ms", "When the node started, Unix time.")
+    yield each.gauge("meshfold_broker_connected", "connected", "Whether the broker is connected.")
+    yield each.gauge(
         "meshfold_progress_age_seconds",
+        "echo_age_s",
         "How long ago a heartbeat of the node's own came back through the broker.",
-        ("node",),
-        (((n["node"],), n["echo_age_s"]) for n in nodes if n["echo_age_s"] is not None),
     )
-    yield _counter(
-        "meshfold_observer_failures",
-        "Observers that raised.",
-        ("node",),
-        (((n["node"],), n["failures"]) for n in nodes),
+    yield each.counter("meshfold_observer_failures", "failures", "Observers that raised.")
+    yield each.counter(
+        "meshfold_transport_events", "transport", "What the connection to the broker counted.", by="what"
     )
-    yield _counter(
-        "meshfold_transport_events",
-        "What the connection to the broker counted.",
-        ("node", "what"),
-        (((n["node"], what), count) for n in nodes for what, count in n["transport"].items()),
+    yield each.counter("meshfold_telemetry_spans", "spans", "Spans by what became of them.", by="result")
+    yield each.counter(
+        "meshfold_rejected", "rejected", "Frames refused, by reason; they are no events.", by="reason"
     )
-    yield _counter(
-        "meshfold_telemetry_spans",
-        "Spans by what became of them.",
-        ("node", "result"),
-        (((n["node"], result), count) for n in nodes for result, count in n["spans"].items()),
+    yield each.gauge(
+        "meshfold_grant_expiry_timestamp_seconds",
+        "grants_expire_ms",
+        "When the first of the node's grants expires, Unix time.",
+    )
+    yield each.gauge(
+        "meshfold_credential_expiry_timestamp_seconds",
+        "expires_ms",
+        "When the first credential of a kind expires, Unix time.",
+        by="kind",
+    )
+    yield each.counter(
+        "meshfold_grant_denials", "denials", "Actions refused for lack of a grant, here or to others."
     )
 
 
 def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    rows: list[tuple[tuple[str, str, str], dict[str, Any]]] = []
-    queues: list[tuple[tuple[str, str, str], dict[str, Any]]] = []
+    bridges, queues = _Table(("node", "route", "dir"), []), _Table(("node", "route", "kind"), [])
     for node in nodes:
         names = _named(node["bridges"] + node["queues"], "route")
-        rows += (((node["node"], names[row["route"]], row["dir"]), row) for row in node["bridges"])
-        queues += (((node["node"], names[row["route"]], row["kind"]), row) for row in node["queues"])
-    labels = ("node", "route", "dir")
-    moved = ((key, row["events"]) for key, row in rows)
-    yield _with_exemplars(_counter("meshfold_route_messages", "Events moved.", labels, moved), nodes)
-    yield _counter(
-        "meshfold_route_frames", "Frames moved.", labels, ((key, row["frames"]) for key, row in rows)
-    )
-    yield _gauge(
-        "meshfold_route_pending",
-        "Events that wait at the bridge.",
-        labels,
-        ((key, row["pending"]) for key, row in rows),
-    )
-    yield _gauge(
+        bridges.rows.extend(((node["node"], names[row["route"]], row["dir"]), row) for row in node["bridges"])
+        queues.rows.extend(((node["node"], names[row["route"]], row["kind"]), row) for row in node["queues"])
+    yield _with_exemplars(bridges.counter("meshfold_route_messages", "events", "Events moved."), nodes)
+    yield bridges.counter("meshfold_route_frames", "frames", "Frames moved.")
+    yield bridges.gauge("meshfold_route_pending", "pending", "Events that wait at the bridge.")
+    yield bridges.gauge(
         "meshfold_route_stalled_seconds",
+        "stalled_s",
         "How long events have been waiting without one leaving.",
-        labels,
-        ((key, row["stalled_s"]) for key, row in rows),
     )
-    yield _counter(
+    yield bridges.counter(
         "meshfold_route_keys_evicted",
+        "keys_evicted",
         "Keys whose newest value is not kept any more, because there were too many.",
-        labels,
-        ((key, row["keys_evicted"]) for key, row in rows),
     )
-    yield _gauge(
-        "meshfold_bridge_state",
-        "State of the bridge.",
-        (*labels, "state"),
-        (((*key, row["state"]), 1) for key, row in rows),
+    yield bridges.counter(
+        "meshfold_route_dropped", "dropped", "Events lost at the bridge, by reason.", by="reason"
     )
-    yield _counter(
-        "meshfold_route_dropped",
-        "Events lost at the bridge, by reason.",
-        (*labels, "reason"),
-        (
-            ((*key, reason), count)
-            for key, row in rows
-            for reason, count in _from_zero(DROP_REASONS, row["dropped"])
-        ),
+    states = _Table(bridges.labels, [(key, {"state": {row["state"]: 1}}) for key, row in bridges.rows])
+    yield states.gauge("meshfold_bridge_state", "state", "State of the bridge.", by="state")
+    yield _latencies(bridges.rows)
+    yield queues.gauge(
+        "meshfold_queue_depth", "depth", "Events that wait for local observers, streams and pipelines."
     )
-    yield _latencies(rows)
-    kinds = ("node", "route", "kind")
-    yield _gauge(
-        "meshfold_queue_depth",
-        "Events that wait for local observers, streams and pipelines.",
-        kinds,
-        ((key, row["depth"]) for key, row in queues),
-    )
-    yield _counter(
-        "meshfold_queue_dropped",
-        "Events lost at local queues, by reason.",
-        (*kinds, "reason"),
-        (
-            ((*key, reason), count)
-            for key, row in queues
-            for reason, count in _from_zero(DROP_REASONS, row["dropped"])
-        ),
+    yield queues.counter(
+        "meshfold_queue_dropped", "dropped", "Events lost at local queues, by reason.", by="reason"
     )
 
 
 def _outbox_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
     rows = [((n["node"], row["route"]), row) for n in nodes for row in n.get("outboxes", ())]
-    for make, name, field, text in (
-        (_gauge, "meshfold_outbox_bytes", "outbox_bytes", "Size of the outbox of a durable route."),
-        (_gauge, "meshfold_outbox_limit_bytes", "outbox_limit_bytes", "Size at which it is full."),
-        (_gauge, "meshfold_outbox_unsent_batches", "unsent", "Batches that the broker does not have yet."),
-        (_gauge, "meshfold_outbox_unconfirmed_batches", "unconfirmed", "Batches without a checkpoint."),
-        (_counter, "meshfold_outbox_refilled_events", "refilled", "Events that the broker had lost."),
-    ):
-        yield make(name, text, ("node", "route"), [(key, row[field]) for key, row in rows])
+    each = _Table(("node", "route"), [*rows])
+    yield each.gauge("meshfold_outbox_bytes", "outbox_bytes", "Size of the outbox of a durable route.")
+    yield each.gauge("meshfold_outbox_limit_bytes", "outbox_limit_bytes", "Size at which it is full.")
+    yield each.gauge("meshfold_outbox_unsent_batches", "unsent", "Batches that the broker does not have yet.")
+    yield each.gauge("meshfold_outbox_unconfirmed_batches", "unconfirmed", "Batches without a checkpoint.")
+    yield each.counter("meshfold_outbox_refilled_events", "refilled", "Events that the broker had lost.")
 
 
 def _work_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    tasks = [((n["node"], row["work"], row["task"]), row) for n in nodes for row in n.get("work", ())]
-    yield _counter(
+    rows = [((n["node"], row["work"], row["task"]), row) for n in nodes for row in n.get("work", ())]
+    tasks = _Table(("node", "work", "task"), [*rows])
+    works = _Table(("node", "work"), [(key[:2], row) for key, row in rows])
+    yield tasks.counter(
         "meshfold_work_events",
+        "counters",
         "What the tasks that run here have counted, on any node.",
-        ("node", "work", "task", "what"),
-        (((*key, what), count) for key, row in tasks for what, count in row["counters"].items()),
+        by="what",
     )
-    yield _gauge(
+    yield works.gauge(
         "meshfold_work_queue_size",
+        "gauges",
         "Jobs, dead letters and consumers of the work queues that run here.",
-        ("node", "work", "what"),
-        (((*key[:2], what), count) for key, row in tasks for what, count in row["gauges"].items()),
+        by="what",
     )
 
 
-def _latencies(rows: list[tuple[tuple[str, str, str], dict[str, Any]]]) -> Metric:
+def _latencies(rows: list[tuple[tuple[str, ...], dict[str, Any]]]) -> Metric:
     family = HistogramMetricFamily(
         "meshfold_bridge_latency_seconds", "From publish to delivery.", labels=("node", "route")
     )
@@ -241,72 +210,25 @@ def _latencies(rows: list[tuple[tuple[str, str, str], dict[str, Any]]]) -> Metri
             total += other_total
         sums[node, route] = bounds, counts, total
     for key, (bounds, counts, total) in sums.items():
-        below = 0
-        buckets: list[tuple[str, float]] = []
-        for bound, count in zip([*(str(bound) for bound in bounds), "+Inf"], counts, strict=True):
-            below += count
-            buckets.append((bound, below))
+        buckets = list(zip([*map(str, bounds), "+Inf"], accumulate(counts), strict=True))
         family.add_metric(key, buckets, total)
-    found: Metric = family
-    return found
-
-
-def _refusal_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    yield _counter(
-        "meshfold_rejected",
-        "Frames refused, by reason; they are no events.",
-        ("node", "reason"),
-        (
-            ((n["node"], reason), count)
-            for n in nodes
-            for reason, count in _from_zero(REJECT_REASONS, n["rejected"])
-        ),
-    )
-    yield _gauge(
-        "meshfold_grant_expiry_timestamp_seconds",
-        "When the first of the node's grants expires, Unix time.",
-        ("node",),
-        (((n["node"],), n["grants_expire_ms"] / 1000) for n in nodes if n["grants_expire_ms"] is not None),
-    )
-    yield _gauge(
-        "meshfold_credential_expiry_timestamp_seconds",
-        "When the first credential of a kind expires, Unix time.",
-        ("node", "kind"),
-        (((n["node"], kind), at_ms / 1000) for n in nodes for kind, at_ms in n["expires_ms"].items()),
-    )
-    yield _counter(
-        "meshfold_grant_denials",
-        "Actions refused for lack of a grant, here or to others.",
-        ("node",),
-        (((n["node"],), n["denials"]) for n in nodes),
-    )
+    return family
 
 
 def _mesh_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    members: list[Row] = []
-    ages: list[Row] = []
+    counts, members, groups = (
+        _Table(("node",), []),
+        _Table(("node", "member"), []),
+        _Table(("node", "group"), []),
+    )
     for node in nodes:
-        names = _named(node["members"], "name")
-        members += (((node["node"], state), 0) for state in ("alive", "silent"))
-        for member in node["members"]:
-            members.append(((node["node"], "alive" if member["alive"] else "silent"), 1))
-            if names[member["name"]] != OTHER:
-                ages.append(((node["node"], member["name"]), member["age_s"]))
-    yield _gauge("meshfold_members", "Members heard of.", ("node", "state"), members)
-    yield _gauge(
-        "meshfold_heartbeat_age_seconds", "How long ago a member was heard.", ("node", "member"), ages
-    )
-    groups = [(node["node"], group) for node in nodes for group in node["groups"]]
-    labels = ("node", "group")
-    yield _gauge(
-        "meshfold_consensus_term",
-        "Term of a group.",
-        labels,
-        (((node, group["group"]), group["term"]) for node, group in groups),
-    )
-    yield _gauge(
-        "meshfold_consensus_is_leader",
-        "Whether the node leads the group.",
-        labels,
-        (((node, group["group"]), float(group["leader"] == node)) for node, group in groups),
-    )
+        name, heard = node["node"], node["members"]
+        alive, names = sum(one["alive"] for one in heard), _named(heard, "name")
+        counts.rows.append(((name,), {"members": {"alive": alive, "silent": len(heard) - alive}}))
+        members.rows.extend(((name, one["name"]), one) for one in heard if names[one["name"]] != OTHER)
+        for one in node["groups"]:
+            groups.rows.append(((name, one["group"]), one | {"leads": one["leader"] == name}))
+    yield counts.gauge("meshfold_members", "members", "Members heard of.", by="state")
+    yield members.gauge("meshfold_heartbeat_age_seconds", "age_s", "How long ago a member was heard.")
+    yield groups.gauge("meshfold_consensus_term", "term", "Term of a group.")
+    yield groups.gauge("meshfold_consensus_is_leader", "leads", "Whether the node leads the group.")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Protocol
 
@@ -121,19 +121,14 @@ class SpanFactory:
         }
         self._resource = Resource.create(attributes)
         self._scope = InstrumentationScope("meshfold")
-        self._build = self._builder()
 
     def spans(self, records: Sequence[SpanRecord]) -> list[Any]:
         """Return a span for each record."""
-        return [self._build(record) for record in records]
-
-    def _builder(self) -> Callable[[SpanRecord], Any]:
         from opentelemetry.sdk.resources import Resource
         from opentelemetry.sdk.trace import ReadableSpan
         from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 
         sampled = TraceFlags(TraceFlags.SAMPLED)
-        kinds = {kind.name: kind for kind in SpanKind}
 
         def context(trace: bytes, span: bytes, *, remote: bool) -> SpanContext:
             return SpanContext(int.from_bytes(trace), int.from_bytes(span), remote, sampled)
@@ -154,11 +149,11 @@ class SpanFactory:
                 resource=self._resource if seen.server is None else of_server(seen.server),
                 attributes=seen.attributes,
                 links=[Link(context(trace, span, remote=False)) for trace, span in record.links],
-                kind=kinds[seen.kind],
+                kind=SpanKind[seen.kind],
                 status=Status(StatusCode.ERROR, seen.error) if seen.error else Status(),
                 start_time=record.start,
                 end_time=record.end,
                 instrumentation_scope=self._scope,
             )
 
-        return build
+        return [build(record) for record in records]

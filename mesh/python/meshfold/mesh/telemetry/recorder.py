@@ -55,7 +55,8 @@ class Recorder:
         now_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._graph = graph
-        self._settings = settings
+        #: The settings given at creation.
+        self.settings = settings
         self._names = (node, mesh)
         #: attributes that the node adds; set before `start`
         self.attributes = SpanAttributes()
@@ -78,29 +79,24 @@ class Recorder:
         self._factory: SpanFactory | None = None
         self._exported = self._failed = self._added_count = self._added_dropped = 0
 
-    @property
-    def settings(self) -> TelemetrySettings:
-        """The settings given at creation."""
-        return self._settings
-
     def start(self) -> None:
         """Start recording if tracing is on. Idempotent.
 
         :raises ConfigError: if spans are exported and OpenTelemetry is missing or misconfigured
         """
-        if not self._settings.on or self._thread is not None:
+        if not self.settings.on or self._thread is not None:
             return
         node, mesh = self._names
-        if self._settings.endpoint is not None:
+        if self.settings.endpoint is not None:
             self._factory = SpanFactory(
-                self._settings,
+                self.settings,
                 self.attributes,
                 node=node,
                 namespace=mesh,
                 incarnation=self._graph.incarnation.hex(),
             )
-            self._exporter = self._make_exporter(self._settings)
-        settings = self._settings
+            self._exporter = self._make_exporter(self.settings)
+        settings = self.settings
         self._tracing.start(settings.ratio, settings.roots_per_s, settings.spans_per_s)
         self._thread = threading.Thread(target=self._run, name=f"meshfold-spans-{node}", daemon=True)
         self._thread.start()
@@ -111,7 +107,7 @@ class Recorder:
         if self._thread is None:
             yield
             return
-        tracing, settings = Tracing(graph), self._settings
+        tracing, settings = Tracing(graph), self.settings
         tracing.start(0.0, 0, settings.spans_per_s)
         with self._lock:
             self._others.append(tracing)
@@ -129,7 +125,7 @@ class Recorder:
 
     def _run(self) -> None:
         while True:
-            self._wake.wait(self._settings.interval_s)
+            self._wake.wait(self.settings.interval_s)
             closing = self._closing
             self._drain()
             if closing:
@@ -140,8 +136,7 @@ class Recorder:
         while self._take():
             with self._lock:
                 records = [
-                    self._waiting.popleft()
-                    for _ in range(min(len(self._waiting), self._settings.batch_spans))
+                    self._waiting.popleft() for _ in range(min(len(self._waiting), self.settings.batch_spans))
                 ]
             if self._exporter is not None and self._factory is not None:
                 self._export(self._exporter, self._factory, records)

@@ -1,6 +1,6 @@
 """Messages over a NATS broker, at most once."""
 
 from meshfold.mesh.transport.login import Login, tls_context
-from meshfold.mesh.transport.nats import NatsTransport, check_url, check_urls
+from meshfold.mesh.transport.nats import NatsTransport, check_urls
 
-__all__ = ("Login", "NatsTransport", "check_url", "check_urls", "tls_context")
+__all__ = ("Login", "NatsTransport", "check_urls", "tls_context")

@@ -34,7 +34,8 @@ class NatsSubscription:
         *,
         forget: Callable[[NatsSubscription], None],
     ) -> None:
-        self._subject = subject
+        #: The subject or pattern.
+        self.subject = subject
         self._handler = handler
         self._emit = emit
         self._counts = counts
@@ -45,11 +46,6 @@ class NatsSubscription:
         self._logged: set[type[Exception]] = set()
         self.inner: Interest | None = None
         self.open = True
-
-    @property
-    def subject(self) -> str:
-        """The subject or pattern."""
-        return self._subject
 
     async def close(self) -> None:
         """Stop delivery. Idempotent."""
@@ -86,7 +82,7 @@ class NatsSubscription:
                 mine.append(message)
             else:
                 self._counts["dropped_slow"] += 1
-                self._emit("slow_consumer", self._subject)
+                self._emit("slow_consumer", self.subject)
 
         return hold
 
@@ -138,5 +134,5 @@ class NatsSubscription:
     def _report(self, error: Exception) -> None:
         if type(error) not in self._logged:
             self._logged.add(type(error))
-            _log.error("handler of %s", self._subject, exc_info=error)
-        self._emit("handler_error", f"{self._subject}: {type(error).__name__}: {error}")
+            _log.error("handler of %s", self.subject, exc_info=error)
+        self._emit("handler_error", f"{self.subject}: {type(error).__name__}: {error}")

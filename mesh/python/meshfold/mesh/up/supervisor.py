@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.apps.host_sampler import routes_of
 from meshfold.mesh.broker import server_version
@@ -31,7 +31,6 @@ from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import HealthServer
 from meshfold.mesh.up.node_main import PRESSURE
 from meshfold.mesh.up.node_process import NodeProcess
-from meshfold.mesh.up.probes import Probes
 from meshfold.mesh.up.stale_state import PREFIX, remove_stale
 from meshfold.mesh.up.wire_tap import WireTap
 
@@ -43,6 +42,7 @@ SHOW_S = 0.25
 SETTLE_S = 0.5
 #: Seconds that the summary waits for the last span of its trace.
 TRACE_S = 2.0
+VITALS_S = 2.0
 
 
 class Stopped(Exception):
@@ -135,14 +135,14 @@ class Supervisor:
         )
         self._mesh = LocalMesh(self._folder, voters=self._voters)
         self._children: dict[str, NodeProcess] = {}
-        self._probes = Probes(self._names[:-1], lambda name: self._children[name].alive)
+        #: The node that asks the others, once they are ready.
+        self._operator: Node | None = None
         self._health: HealthServer | None = None
         self._refused: list[dict[str, Any]] = []
         self._stop = asyncio.Event()
         self._server_deaths = 0
         self._failed = False
         self._ready_s = 0.0
-        self._identities: dict[str, dict[str, Any]] = {}
 
     async def run(self) -> tuple[int, dict[str, Any]]:
         """Run until Ctrl-C, SIGTERM, SIGHUP or the given time. Return the exit code and the document of the summary.
@@ -156,7 +156,7 @@ class Supervisor:
         try:
             if self._health_listen is not None:
                 self._health = serve_health(
-                    self._health_listen, self._probes.vitals, lambda: self._probes.started
+                    self._health_listen, self._vitals, lambda: self._operator is not None
                 )
                 self._say(f"health on http://{self._health.address}/readyz?verbose")
             await self._start()
@@ -164,16 +164,25 @@ class Supervisor:
             self._say(f"ready in {self._ready_s} s; Ctrl-C stops")
             assert self._mesh.context is not None
             async with Node.open("operator", context=self._mesh.context.path) as operator:
-                self._probes.operator = operator
+                self._operator = operator
                 async with self._beside(self._mesh.context) if self._beside else contextlib.nullcontext():
                     await self._watch(operator)
                 document = await self._finish(operator)
-                self._probes.operator = None
+                self._operator = None
             return int(self._failed or not holds(document)), document
         except Stopped:
             return 0, {"stopped": "before it was ready"}
         finally:
             await self._close()
+
+    async def _vitals(self) -> dict[str, dict[str, Any] | None]:
+        """Return the vitals of each member for the health pages: None for one that does not answer."""
+        if self._operator is None:
+            return {}
+        found: dict[str, Any] = {}
+        with contextlib.suppress(MeshfoldError):
+            found = (await self._operator.query("vitals", timeout=VITALS_S))["answers"]
+        return {name: found.get(name) if self._children[name].alive else None for name in self._names[:-1]}
 
     async def _start(self) -> None:
         context = self._mesh.start()
@@ -201,14 +210,9 @@ class Supervisor:
 
     async def _or_stop(self, work: Any) -> None:
         """Wait for the work. Raise `Stopped` if `up` is stopped before."""
-        task = asyncio.create_task(work)
-        stop = asyncio.create_task(self._stop.wait())
-        await asyncio.wait({task, stop}, return_when=asyncio.FIRST_COMPLETED)
-        stop.cancel()
+        await first_of(self._stop.wait(), work)
         if self._stop.is_set():
-            await end_jobs((task,))
             raise Stopped
-        await task
 
     def _on_message(self, message: dict[str, Any]) -> None:
         if message["event"] == "refused":

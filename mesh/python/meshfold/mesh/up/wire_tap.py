@@ -11,7 +11,7 @@ import contextlib
 import re
 from collections.abc import Iterable
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import BackgroundTasks
 
 __all__ = ("MessageCounter", "WireTap")
 
@@ -67,7 +67,7 @@ class WireTap:
         self.plaintext_found = 0
         self.control_found = 0
         self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self.target_port = 0
 
     async def start(self, target_port: int) -> str:
@@ -82,13 +82,8 @@ class WireTap:
         except OSError:
             writer.close()
             return
-        both = [
-            asyncio.create_task(self._pass(reader, up_writer)),
-            asyncio.create_task(self._pass(up_reader, writer)),
-        ]
-        self._tasks.update(both)
-        for task in both:
-            task.add_done_callback(self._tasks.discard)
+        self._tasks.start(self._pass(reader, up_writer))
+        self._tasks.start(self._pass(up_reader, writer))
 
     async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         tail = b""
@@ -121,4 +116,4 @@ class WireTap:
         """Close all connections."""
         if self._server is not None:
             self._server.close()
-        await end_jobs(self._tasks)
+        await self._tasks.close()

@@ -17,7 +17,7 @@ from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
-from meshfold.mesh.voter.election_handlers import ElectionHandlers
+from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
 from meshfold.mesh.voter.log_handlers import LogHandlers
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.mesh.voter.policy_signing import PolicySigning
@@ -149,7 +149,7 @@ class Control:
         """
         group = str(args.get("group", ""))
         if group != GROUP:
-            return _election_row(group, await self._elections.current(sender, {"name": group}))
+            return election_row(group, await self._elections.current(sender, {"name": group}))
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "see who leads")
         # Only the leader can read the log, so the read proves that this voter still leads.
@@ -165,7 +165,7 @@ class Control:
         """
         group = str(args.get("group", ""))
         if group != GROUP:
-            return _election_row(group, await self._elections.step_down(sender, {"name": group}))
+            return election_row(group, await self._elections.step_down(sender, {"name": group}))
         require_admin(self._runtime.book, sender, "make a voter step down")
         if isinstance(self.log, RaftLog) and len(self._runtime.voters) > 1:
             before = self.status()
@@ -228,14 +228,3 @@ class LeaderHandlers:
             return await handler(sender, args)
 
         self._responder.answers(command, lead_and_answer)
-
-
-def _election_row(name: str, found: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "group": name,
-        "kind": "election",
-        "leader": found["leader"],
-        "term": found["token"],
-        "commit": found["token"],
-        "token": f"{name}:{found['token']}" if found["leader"] is not None else None,
-    }

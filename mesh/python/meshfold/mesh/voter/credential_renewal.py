@@ -23,7 +23,7 @@ from meshfold.mesh.enrolment.local_enrolment import (
 )
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.voter_log import VoterLog
-from meshfold.security import AT_ONCE, Grant, Identity
+from meshfold.security import Grant, Identity
 
 __all__ = (
     "GRANTS",
@@ -155,7 +155,6 @@ def renew_grants(
         made = authority.issuer.issue_grant(
             identity.node_pub,
             grant.capabilities,
-            not_before_ms=AT_ONCE,
             not_after_ms=now_ms + GRANT_MS,
             policy_epoch=grant.policy_epoch,
         )

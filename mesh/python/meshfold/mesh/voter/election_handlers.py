@@ -7,6 +7,7 @@ to make the leader step down. The elections `work/NAME/TASK` need the grant of t
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 from typing import Any, Final
 
 from meshfold.consensus import LEASE_S, Busy, Elections, Holder, Leadership, check_lease, election_address
@@ -20,7 +21,7 @@ from meshfold.mesh.subjects import GROUP
 from meshfold.security import Identity
 from meshfold.security.leadership import sign_leadership
 
-__all__ = ("ElectionHandlers",)
+__all__ = ("ElectionHandlers", "election_row")
 
 _CLAIM: Final = re.compile(r"[0-9a-f]{16}")
 
@@ -91,13 +92,7 @@ class ElectionHandlers:
         timing = self._elections.timing.lasting(holder.lease_ms)
         keys, cluster = self._runtime.keys, self._runtime.context.cluster
         proof = sign_leadership(keys, cluster, sender.tag, name, found.number)
-        return {
-            "token": found.number,
-            "proof": proof.hex(),
-            "lease_ms": timing.lease_ms,
-            "keep_alive_ms": timing.keep_alive_ms,
-            "election_ms": timing.election_ms,
-        }
+        return {"token": found.number, "proof": proof.hex(), **asdict(timing)}
 
     async def keep(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `election_keep`: extend a lease. The grant is checked again, because it may have been revoked."""
@@ -128,14 +123,16 @@ class ElectionHandlers:
 
     async def groups(self) -> list[dict[str, Any]]:
         """Every election with a leader, as rows of `status`."""
-        return [
-            {
-                "group": one.token.election,
-                "kind": "election",
-                "leader": one.leader,
-                "term": one.token.number,
-                "commit": one.token.number,
-                "token": str(one.token),
-            }
-            for one in await self._elections.all()
-        ]
+        return [election_row(one.token.election, _leadership(one)) for one in await self._elections.all()]
+
+
+def election_row(name: str, found: dict[str, Any]) -> dict[str, Any]:
+    """Return the row of an election among the groups of `meshfold status`."""
+    return {
+        "group": name,
+        "kind": "election",
+        "leader": found["leader"],
+        "term": found["token"],
+        "commit": found["token"],
+        "token": f"{name}:{found['token']}" if found["leader"] is not None else None,
+    }

@@ -13,12 +13,13 @@ from pathlib import Path
 from meshfold.consensus import RaftLog, SoloLog, Wire
 from meshfold.consensus.new_group import write_group
 from meshfold.core.errors import ConfigError
+from meshfold.core.files import sync_path
 from meshfold.mesh.files import write_private
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.security import Identity
-from meshfold.security.keys import destroy, sync_folder
+from meshfold.security.keys import destroy
 
 __all__ = ("VoterLog", "convert_solo", "erase_keys", "group_folder", "is_solo", "open_group", "open_solo")
 
@@ -71,8 +72,8 @@ def convert_solo(state_dir: Path, identity: Identity) -> None:
         (folder / "raft.new").rename(folder / "raft")
     if (solo / "keys").exists():
         (solo / "keys").rename(folder / "keys")
-    sync_folder(folder)
-    sync_folder(solo)
+    sync_path(folder)
+    sync_path(solo)
     shutil.rmtree(solo / "log")
 
 
