@@ -94,18 +94,12 @@ class Context:
 
         :raises ConfigError: if the folder cannot be written
         """
-        record = _File(
-            self.mesh,
-            self.cluster.hex(),
-            self.url,
-            os.path.relpath(self.authority_dir, self.state_dir) if self.authority_dir else "",
-            [voter.hex() for voter in self.voters],
-            self.pid,
-            self.created_ns,
-            self.site,
-            self.member,
-            self.embedded,
+        record = {name: getattr(self, name) for name in _File.__struct_fields__}
+        record["cluster"] = self.cluster.hex()
+        record["authority_dir"] = (
+            os.path.relpath(self.authority_dir, self.state_dir) if self.authority_dir else ""
         )
+        record["voters"] = [voter.hex() for voter in self.voters]
         try:
             fresh = self.path.with_suffix(".new")
             fresh.touch(mode=0o600)

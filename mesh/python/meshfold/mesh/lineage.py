@@ -76,7 +76,8 @@ class LineageWalk:
         }
 
     async def _remote(self, event: str, producer: bytes, depth: int) -> dict[str, Any]:
-        unknown = self._unknown(event, producer)
+        route = self._graph.flow.route(parse_event_id(event)[2])
+        unknown = unknown_event(event, self._name_of(producer), route.text if route else None)
         if producer == self._graph.producer or depth <= 0:
             return unknown
         if producer not in self._silent:
@@ -85,11 +86,6 @@ class LineageWalk:
             except MeshfoldError as error:
                 self._silent[producer] = f"{unknown['node']}: {error}"
         return unknown | {"silent": [self._silent[producer]]}
-
-    def _unknown(self, event: str, producer: bytes) -> dict[str, Any]:
-        _, _, tag, _ = parse_event_id(event)
-        route = self._graph.flow.route(tag)
-        return unknown_event(event, self._name_of(producer), route.text if route else None)
 
 
 def filter_causes(tree: dict[str, Any], may_read: Callable[[str], bool]) -> dict[str, Any]:

@@ -16,7 +16,8 @@ import struct
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
-from meshfold.core.errors import FrameRejected, TooLarge
+from meshfold.core.errors import FrameRejected
+from meshfold.core.model.arguments import check_size
 
 __all__ = ("CHUNK_BYTES", "Chunk", "Reassembly", "cut")
 
@@ -47,14 +48,7 @@ def cut(meta: bytes, payload: bytes) -> list[Chunk]:
     """
     whole = struct.pack(">I", len(meta)) + meta + payload
     count = -(-len(whole) // CHUNK_BYTES)
-    if count > CHUNKS_MAX:
-        raise TooLarge(
-            f"the payload has {len(payload)} bytes, which is too large to send",
-            fix=f"send at most {CHUNKS_MAX * CHUNK_BYTES} bytes with an event, and share larger data by reference",
-            size_bytes=len(whole),
-            limit_bytes=CHUNKS_MAX * CHUNK_BYTES,
-            item="payload",
-        )
+    check_size("the payload", len(whole), CHUNKS_MAX * CHUNK_BYTES, "share it by reference", "payload")
     digest = hashlib.sha256(whole).digest()
     return [
         Chunk(

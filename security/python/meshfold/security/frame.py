@@ -55,27 +55,8 @@ class Header(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the 96 bytes of the header."""
-        return _FORM.pack(
-            b"MF",
-            1,
-            self.flags,
-            self.suite,
-            int(self.kind),
-            self.n_events,
-            self.address_tag,
-            self.sender_tag,
-            self.incarnation,
-            self.first_seq,
-            self.generation,
-            self.policy_epoch,
-            self.frame_ctr,
-            self.hlc,
-            self.meta_len,
-            self.payload_len,
-            self.schema_id,
-            self.key_epochs,
-            0,
-        )
+        flags, kind, *fields, suite, key_epochs = self
+        return _FORM.pack(b"MF", 1, flags, suite, kind, *fields, key_epochs, 0)
 
     @classmethod
     def parse(cls, frame: bytes) -> Header:

@@ -357,12 +357,20 @@ class Opener(Guarded):
         key_of: _KeyOf,
     ) -> tuple[bytes, bytes | None]:
         """Decrypt and decompress both sections. The payload is None in the metadata-only form."""
+
+        def decrypt(key_class: str, section: bytes, counter: int) -> bytes:
+            cipher, bound, slot = self._section_key(key_class, address, header, sender, key_of)
+            opened = cipher.open(counter, section, b"MF1" + key_class.encode() + frame[:HEADER_BYTES] + bound)
+            if opened is None:
+                raise FrameRejected("tag", f"the section {key_class} cannot be decrypted")
+            self._ciphers[slot] = cipher
+            return opened
+
         meta, rest = sealed
         if header.flags & Flags.ENC:
-            raw, ctr = frame[:HEADER_BYTES], header.frame_ctr
-            meta = self._open_section("m", address, header, raw, sender, meta, ctr, key_of)
+            meta = decrypt("m", meta, header.frame_ctr)
             if form == "d" and rest:
-                rest = self._open_section("d", address, header, raw, sender, rest, ctr + 1, key_of)
+                rest = decrypt("d", rest, header.frame_ctr + 1)
         if header.flags & Flags.ZSTD_META:
             meta = unpack(meta)
         if form != "d":
@@ -511,24 +519,6 @@ class Opener(Guarded):
             raise FrameRejected("ext", f"{len(frame) - expected} bytes too many")
         middle = HEADER_BYTES + header.meta_len
         return frame[HEADER_BYTES:middle], frame[middle : middle + tail], frame[middle + tail :]
-
-    def _open_section(
-        self,
-        key_class: str,
-        address: Address,
-        header: Header,
-        raw: bytes,
-        sender: Identity,
-        sealed: bytes,
-        ctr: int,
-        key_of: _KeyOf,
-    ) -> bytes:
-        cipher, bound, slot = self._section_key(key_class, address, header, sender, key_of)
-        opened = cipher.open(ctr, sealed, b"MF1" + key_class.encode() + raw + bound)
-        if opened is None:
-            raise FrameRejected("tag", f"the section {key_class} cannot be decrypted")
-        self._ciphers[slot] = cipher
-        return opened
 
     def _section_key(
         self, key_class: str, address: Address, header: Header, sender: Identity, key_of: _KeyOf

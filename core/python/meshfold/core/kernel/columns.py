@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold.core.errors import DecodeError, PayloadGone, WiringError
@@ -77,16 +78,9 @@ class Columns:
 
     def without_payload(self) -> Columns:
         """Return the same columns without values, for readers that may see only metadata."""
-        row = (
-            self.seqs.obj,
-            self.times.obj,
-            None,
-            self.keys,
-            self.taints,
-            self.producer,
-            self.incarnation,
-        )
-        return Columns(self.route, row)
+        bare = copy.copy(self)
+        bare._data = None
+        return bare
 
     def _misfit(self, why: str) -> DecodeError:
         return DecodeError(

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from meshfold._native import GraphBase, keep_transcript, transcript
 from meshfold.core.errors import WiringError
+from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
 
 __all__ = ("LogClock", "Transcript", "record", "rerun", "transcript_of")
@@ -57,20 +58,9 @@ def rerun(graph: GraphBase, log: Iterable[Event[Any]], clock: LogClock) -> int:
         if event.operator is not None:
             continue
         clock.wall_ns = event.ingest_time
-        graph.publish(
-            event.route,
-            event.value,
-            time=event.time,
-            key=event.key,
-            parents=event.parents,
-            correlation=event.correlation,
-            taints=event.taints,
-            labels=event.labels,
-            guards=event.guards,
-            qos=event.qos,
-            epoch=event.epoch,
-            clock=None if event.clock == "system" else event.clock,
-            logical_time=event.logical_time,
-        )
+        envelope = {name: getattr(event, name) for name in Envelope.__optional_keys__ - {"traceparent"}}
+        if event.clock == "system":
+            del envelope["clock"]
+        graph.publish(event.route, event.value, **envelope)
         count += 1
     return count

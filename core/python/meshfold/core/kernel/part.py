@@ -53,10 +53,6 @@ class Part:
         if error is not None:
             self.close()
 
-    def _numbers(self) -> set[int]:
-        inner = (number for part in self.parts for number in part._numbers())
-        return {edge.number for edge in self._edges} | set(inner)
-
     @property
     def input_routes(self) -> tuple[Route[Any], ...]:
         """The routes that the part reads and does not publish on, sorted by address."""
@@ -69,7 +65,7 @@ class Part:
         return tuple(sorted(self._flow()[1], key=lambda r: r.address))
 
     def _flow(self) -> tuple[set[Route[Any]], set[Route[Any]]]:
-        mine = self._numbers()
+        mine = {edge.number for edge in self._edges}
         read: set[Route[Any]] = set()
         made: set[Route[Any]] = set()
         for operator in operators(self._graph):
@@ -80,7 +76,8 @@ class Part:
         read |= {edge.route for edge in edges(self._graph) if edge.id in mine}
         made |= {edge.sink for edge in self._edges if edge.sink is not None}
         for part in self.parts:
-            made |= part._flow()[1]
+            inner_read, inner_made = part._flow()
+            read, made = read | inner_read, made | inner_made
         return read, made
 
     def take(self, graph: GraphBase, edge: Edge) -> None:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from meshfold.core.flow.mailbox import MailboxDescriptor
 
 __all__ = (
+    "BINDING_ROUTES",
     "FORMAT",
     "RETENTION_DEFAULT",
     "BindingEntry",
@@ -46,6 +47,8 @@ FORMAT: Final = 1
 DOCUMENT_BYTES_MAX: Final = 64 * 1024 * 1024
 ROUTES_MAX: Final = 200_000
 OPERATORS_MAX: Final = 20_000
+#: The fields of a write binding that hold a route.
+BINDING_ROUTES: Final = ("request", "desired", "reported", "effective", "override", "ack")
 
 
 class _Base(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -374,5 +377,5 @@ def _references(manifest: Manifest, known: set[str]) -> None:
         check(f"connections[{place}].source", connection.source)
         check(f"connections[{place}].sink", connection.sink)
     for place, binding in enumerate(manifest.bindings):
-        for field in ("request", "desired", "reported", "effective", "override", "ack"):
+        for field in BINDING_ROUTES:
             check(f"bindings[{place}].{field}", getattr(binding, field))

@@ -21,6 +21,7 @@ from meshfold.core.flow.settings import FlowSettings
 from meshfold.core.kernel.taint_bounds import bound_taints
 from meshfold.core.links.link import Link, LinkCapabilities
 from meshfold.core.manifest.document import (
+    BINDING_ROUTES,
     RETENTION_DEFAULT,
     BindingEntry,
     ConnectionEntry,
@@ -325,21 +326,10 @@ class Plan:
         return partial(self._loop, entry, loop.step)
 
     def _bind(self, entry: BindingEntry) -> Callable[[], object]:
-        shadow = self.features.writes.bind(
-            WriteBinding(
-                request=self._route(entry.request),
-                desired=self._route(entry.desired),
-                reported=self._route(entry.reported),
-                effective=self._route(entry.effective),
-                override=self._route(entry.override),
-                ack=None if entry.ack is None else self._route(entry.ack),
-                reconcile=None if entry.reconcile is None else self._call(entry.reconcile),
-                write_ids=entry.write_ids,
-                fire_and_forget=entry.fire_and_forget,
-                report_within=entry.report_within,
-            )
-        )
-        return shadow.close
+        fields = asdict(entry)
+        fields |= {name: self._route(fields[name]) for name in BINDING_ROUTES if fields[name] is not None}
+        fields["reconcile"] = None if entry.reconcile is None else self._call(entry.reconcile)
+        return self.features.writes.bind(WriteBinding(**fields)).close
 
 
 def make_plan(features: Features, target: Manifest, functions: Functions, prune: bool) -> Plan:

@@ -14,6 +14,7 @@ from meshfold.core.flow.mailbox import MailboxDescriptor, MailboxNote, installed
 from meshfold.core.flow.notes import notes_of
 from meshfold.core.kernel.taint_bounds import taint_bound
 from meshfold.core.manifest.document import (
+    BINDING_ROUTES,
     FORMAT,
     RETENTION_DEFAULT,
     BindingEntry,
@@ -172,15 +173,7 @@ def entry_text(entry: msgspec.Struct) -> str:
 
 
 def _binding(binding: Any) -> BindingEntry:
-    return BindingEntry(
-        request=binding.request.address,
-        desired=binding.desired.address,
-        reported=binding.reported.address,
-        effective=binding.effective.address,
-        override=binding.override.address,
-        ack=None if binding.ack is None else binding.ack.address,
-        reconcile=None if binding.reconcile is None else function_name(binding.reconcile),
-        write_ids=binding.write_ids,
-        fire_and_forget=binding.fire_and_forget,
-        report_within=binding.report_within,
-    )
+    entry = {name: getattr(binding, name) for name in BindingEntry.__struct_fields__}
+    entry |= {name: entry[name].address for name in BINDING_ROUTES if entry[name] is not None}
+    entry["reconcile"] = None if binding.reconcile is None else function_name(binding.reconcile)
+    return BindingEntry(**entry)

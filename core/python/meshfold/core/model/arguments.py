@@ -2,9 +2,9 @@
 
 from collections.abc import Collection
 
-from meshfold.core.errors import WiringError
+from meshfold.core.errors import TooLarge, WiringError
 
-__all__ = ("check_capacity", "check_choice")
+__all__ = ("check_capacity", "check_choice", "check_size")
 
 
 def check_choice(name: str, value: object, choices: Collection[str]) -> None:
@@ -20,3 +20,10 @@ def check_capacity(capacity: int, of: str = "queue") -> int:
             f"a {of} cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
         )
     return capacity
+
+
+def check_size(what: str, size: int, limit: int, fix: str, item: str = "") -> None:
+    """Raise TooLarge if `what`, which has `size` bytes, is above `limit`."""
+    if size > limit:
+        text = f"{what} has {size} bytes, above the limit of {limit}"
+        raise TooLarge(text, fix=fix, item=item, size_bytes=size, limit_bytes=limit)

@@ -17,8 +17,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, get_args
 
 from meshfold._native import publish_reference, wall_ns
-from meshfold.core.errors import PayloadDamaged, PayloadGone, TooLarge, WiringError, WouldBlock
-from meshfold.core.model.arguments import check_choice
+from meshfold.core.errors import PayloadDamaged, PayloadGone, WiringError, WouldBlock
+from meshfold.core.model.arguments import check_choice, check_size
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 from meshfold.core.payloads.cache import SharedFetch
@@ -177,14 +177,8 @@ class PayloadPlane:
 
         :raises TooLarge: if not
         """
-        if size > self.policy.open_bytes:
-            raise TooLarge(
-                f"a payload on {self.route.text} has {size} bytes, above the limit of {self.policy.open_bytes}",
-                fix="raise open_bytes in the payload policy, or use publish_file and reader",
-                item=self.route.text,
-                size_bytes=size,
-                limit_bytes=self.policy.open_bytes,
-            )
+        fix = "raise open_bytes in the payload policy, or use publish_file and reader"
+        check_size(f"a payload on {self.route.text}", size, self.policy.open_bytes, fix, self.route.text)
 
     def publish_chunks(
         self, graph: Kernel, source: Fetch, root: str, envelope: Envelope, *, copy: bool = False

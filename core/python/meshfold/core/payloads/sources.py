@@ -6,7 +6,8 @@ import os
 from functools import partial
 from pathlib import Path
 
-from meshfold.core.errors import PayloadGone, TooLarge
+from meshfold.core.errors import PayloadGone
+from meshfold.core.model.arguments import check_size
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, PAYLOAD_BYTES_MAX, ChunkIndex
 
 __all__ = ("FileSource", "chunk_of")
@@ -23,15 +24,7 @@ class FileSource:
         self._path = path.absolute()
         self._route = route
         try:
-            size = path.stat().st_size
-            if size > PAYLOAD_BYTES_MAX:
-                raise TooLarge(
-                    f"{path} has {size} bytes, above the limit of {PAYLOAD_BYTES_MAX}",
-                    fix="split the file",
-                    item=route,
-                    size_bytes=size,
-                    limit_bytes=PAYLOAD_BYTES_MAX,
-                )
+            check_size(str(path), path.stat().st_size, PAYLOAD_BYTES_MAX, "split the file", route)
             if not path.is_file():
                 raise OSError(0, "Not a regular file")
             with path.open("rb") as file:

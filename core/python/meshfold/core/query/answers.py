@@ -82,25 +82,23 @@ def visible(graph: Kernel, sight: Sight, text: str, action: Action) -> Route[Any
     return found
 
 
-def _route_row(features: Features, r: Route[Any], edges: list[Any], sinks: dict[str, int]) -> say.RouteRow:
-    kept = native_kept(features.kernel, r)
-    return say.RouteRow(
-        route=r.text,
-        address=r.address,
-        schema=r.schema.descriptor(),
-        schema_id=r.schema.id.hex(),
-        secrecy=r.secrecy,
-        published=published(features.kernel, r),
-        retained=len(kept),
-        latest=kept[-1].id if kept else None,
-        readers=sum(edge.route == r for edge in edges),
-        writers=sinks.get(r.address, 0),
-    )
-
-
-def _sinks(features: Features) -> dict[str, int]:
-    """Return the number of operators and connections that write each route."""
-    return Counter(target.address for _, _, target in _writes(features))
+def _route_rows(features: Features, routes: Iterable[Route[Any]]) -> Iterator[say.RouteRow]:
+    readers = Counter(edge.route.address for edge in edges(features.kernel))
+    sinks = Counter(target.address for _, _, target in _writes(features))
+    for r in routes:
+        kept = native_kept(features.kernel, r)
+        yield say.RouteRow(
+            route=r.text,
+            address=r.address,
+            schema=r.schema.descriptor(),
+            schema_id=r.schema.id.hex(),
+            secrecy=r.secrecy,
+            published=published(features.kernel, r),
+            retained=len(kept),
+            latest=kept[-1].id if kept else None,
+            readers=readers[r.address],
+            writers=sinks[r.address],
+        )
 
 
 def _writes(features: Features) -> Iterator[tuple[str, str, Route[Any]]]:
@@ -122,34 +120,24 @@ def _writes(features: Features) -> Iterator[tuple[str, str, Route[Any]]]:
 
 def catalog(features: Features, sight: Sight, q: ask.Catalog) -> Keyed:
     """Yield the routes by address."""
-    readers, sinks = edges(features.kernel), _sinks(features)
-    for r in features.kernel.routes():
-        if r.address.startswith(q.prefix) and sight.sees(Action.META_READ, r.addr):
-            yield r.address, _route_row(features, r, readers, sinks)
+    wanted = (r for r in features.kernel.routes() if r.address.startswith(q.prefix))
+    for row in _route_rows(features, (r for r in wanted if sight.sees(Action.META_READ, r.addr))):
+        yield row.address, row
 
 
 def describe(features: Features, sight: Sight, q: ask.Describe) -> Keyed:
     """Yield the route, its readers, its writers and its taints."""
     r = visible(features.kernel, sight, q.route, Action.META_READ)
-    yield "0", _route_row(features, r, edges(features.kernel), _sinks(features))
-    for place, rows in enumerate(
-        (
-            subscribers(features, sight, ask.Subscribers(q.route)),
-            writers(features, sight, ask.Writers(q.route)),
-            taints(features, sight, ask.Taints(q.route)),
-        )
-    ):
-        for key, row in rows:
-            yield f"{place + 1} {key}", row
+    yield "0", next(_route_rows(features, [r]))
+    parts: tuple[Handler, ...] = (buffer_stats, writers, taints)
+    for place, part in enumerate(parts, 1):
+        yield from ((f"{place} {key}", row) for key, row in part(features, sight, q))
 
 
 def topology(features: Features, sight: Sight, q: ask.Topology) -> Keyed:
     """Yield routes, operators, readers and connections. Leave out everything that touches a hidden route."""
     seen = {r.address for r in features.kernel.routes() if sight.sees(Action.META_READ, r.addr)}
-    readers, sinks = edges(features.kernel), _sinks(features)
-    for r in features.kernel.routes():
-        if r.address in seen:
-            yield f"0 {r.address}", _route_row(features, r, readers, sinks)
+    yield from ((f"0 {address}", row) for address, row in catalog(features, sight, ask.Catalog()))
     infos = operators(features.kernel)
     shown = [info for info in infos if all(r.address in seen for r in _touched(info))]
     for info in shown:
@@ -166,7 +154,7 @@ def topology(features: Features, sight: Sight, q: ask.Topology) -> Keyed:
         if made.source.address in seen and made.sink.address in seen:
             link = say.LinkRow(f"route:{made.source.text}", f"route:{made.sink.text}", "connect")
             yield f"3 {place:06d}", link
-    free = [edge for edge in readers if edge.operator is None and edge.kind != "connect"]
+    free = [edge for edge in edges(features.kernel) if edge.operator is None and edge.kind != "connect"]
     for place, edge in enumerate(free):
         if edge.route.address in seen:
             kind = "mailbox" if edge.kind == "mailbox" else "reader"
@@ -335,26 +323,9 @@ def shadow(features: Features, sight: Sight, q: ask.Shadow) -> Keyed:
     def document(event: Event[Any] | None) -> dict[str, Any] | None:
         return None if event is None or not sight.opens(event) else event_document(event)
 
-    yield (
-        "0",
-        say.ShadowRow(
-            r.text,
-            state.write,
-            document(state.desired),
-            document(state.reported),
-            document(state.effective),
-            document(state.ack),
-            list(state.coherence),
-            state.by,
-            state.requests,
-            state.unmatched,
-        ),
-    )
-
-
-def subscribers(features: Features, sight: Sight, q: ask.Subscribers) -> Keyed:
-    """Yield the edges of a route."""
-    return buffer_stats(features, sight, ask.BufferStats(q.route))
+    fields = {name: getattr(state, name) for name in say.ShadowRow.__struct_fields__ if name != "route"}
+    fields |= {name: document(fields[name]) for name in ("desired", "reported", "effective", "ack")}
+    yield "0", msgspec.convert(fields | {"route": r.text}, say.ShadowRow)
 
 
 def writers(features: Features, sight: Sight, q: ask.Writers) -> Keyed:
@@ -464,7 +435,7 @@ ANSWERS: Final[dict[type[Any], Handler]] = {
     ask.BufferStats: buffer_stats,
     ask.CreditStats: credit_stats,
     ask.Shadow: shadow,
-    ask.Subscribers: subscribers,
+    ask.Subscribers: buffer_stats,
     ask.Writers: writers,
     ask.Taints: taints,
     ask.Validate: validate,

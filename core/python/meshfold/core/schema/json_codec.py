@@ -25,7 +25,7 @@ class JsonCodec:
 
     def __init__(
         self,
-        of: type | None,
+        declared: Any,
         shape: dict[str, Any],
         write: Callable[[Any], bytes],
         read: Callable[[bytes], Any],
@@ -33,12 +33,16 @@ class JsonCodec:
     ) -> None:
         self.shape = shape
         #: the class of all values; None if only the decoder can check them
-        self._of = of
+        self._declared = declared
+        self._of = of = _class_of(declared)
         self._write = write
         self._read = read
         self._builtins = builtins
         # Without a Python type the JSON Schema is not examined, so any null is treated as a possible NaN.
         self._null_hides = of is None or _null_may_hide_a_number(shape)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (untyped_json, (self.shape,)) if self._declared is None else (json_codec, (self._declared,))
 
     def encode(self, value: Any) -> bytes:
         """Return the value as compact JSON that `decode` accepts."""
@@ -71,7 +75,7 @@ def json_codec(of: Any) -> Codec:
     :raises SchemaMismatch: if the type has no JSON form
     """
     if hasattr(of, "model_validate_json"):
-        return _TypedCodec(of, *_pydantic(of))
+        return _pydantic(of)
     try:
         decoder = msgspec.json.Decoder(of)
         shape = _without_prose(msgspec.json.schema(of))
@@ -82,31 +86,15 @@ def json_codec(of: Any) -> Codec:
             expected="a structured type",
             found=repr(of),
         ) from None
-    return _TypedCodec(of, _class_of(of), shape, _ENCODER.encode, decoder.decode, _builtins)
-
-
-class _TypedCodec(JsonCodec):
-    """The codec of a Python type. A pickle contains only the type."""
-
-    def __init__(self, of: Any, *rest: Any) -> None:
-        super().__init__(*rest)
-        self._type = of
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return json_codec, (self._type,)
-
-
-class _UntypedCodec(JsonCodec):
-    def __reduce__(self) -> tuple[Any, ...]:
-        return untyped_json, (self.shape,)
+    return JsonCodec(of, shape, _ENCODER.encode, decoder.decode, _builtins)
 
 
 def untyped_json(shape: dict[str, Any]) -> Codec:
     """Return the codec of a JSON Schema without its Python type. Values are dicts and lists."""
-    return _UntypedCodec(None, shape, _ENCODER.encode, msgspec.json.decode, _builtins)
+    return JsonCodec(None, shape, _ENCODER.encode, msgspec.json.decode, _builtins)
 
 
-def _pydantic(of: Any) -> tuple[Any, ...]:
+def _pydantic(of: Any) -> Codec:
     from meshfold.core.schema.pydantic_model import unwritten
 
     lost = list(unwritten(of))
@@ -117,7 +105,7 @@ def _pydantic(of: Any) -> tuple[Any, ...]:
             expected="fields that are written",
             found=of.__name__,
         )
-    return (
+    return JsonCodec(
         of,
         # By the names of fields: a model may read another alias than it writes.
         _without_prose(of.model_json_schema(by_alias=False)),

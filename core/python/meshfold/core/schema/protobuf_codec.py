@@ -13,7 +13,7 @@ from meshfold.core.schema.codec import Rows, finite, missing
 
 try:
     from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
-    from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
+    from google.protobuf.descriptor import Descriptor, EnumDescriptor
     from google.protobuf.message import Message
 except ImportError:
     raise missing("google.protobuf", "a protobuf schema") from None
@@ -162,12 +162,7 @@ def _add_field(message: Any, row: dict[str, Any], proto3: bool) -> None:
     field = message.field.add(name=row["name"], number=row["number"], type=row["type"], label=label)
     if "of" in row:
         field.type_name = "." + row["of"]
-    if row.get("repeated") and row["type"] not in (
-        FieldDescriptor.TYPE_STRING,
-        FieldDescriptor.TYPE_BYTES,
-        FieldDescriptor.TYPE_MESSAGE,
-        FieldDescriptor.TYPE_GROUP,
-    ):
+    if row.get("repeated"):
         field.options.packed = bool(row.get("packed"))
     if "oneof" in row:
         names = [oneof.name for oneof in message.oneof_decl]

@@ -166,14 +166,10 @@ class JoinPlan:
         self._graph, self._joins, self._within, self._partitions = graph, joins, within, partitions
         self.kind, self.reason = _choose(left, right, within)
         self._operators: list[Operator] = []
-        inner = {
-            "local_keyed": (),
-            "lookup": (),
-            "broadcast_mirror": ("right",),
-            "repartition": ("left", "right"),
+        moved = {"broadcast_mirror": {"right": right}, "repartition": {"left": left, "right": right}}
+        self._inner = {
+            side: _internal(name, side, one.route) for side, one in moved.get(self.kind, {}).items()
         }
-        sides = {"left": left, "right": right}
-        self._inner = {side: _internal(name, side, sides[side].route) for side in inner[self.kind]}
         routes = tuple(r.text for r in (left.route, right.route, *self.routes))
         self.record = JoinRecord(name, self.kind, self.reason, routes, partitions)
 

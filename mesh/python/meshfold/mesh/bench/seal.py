@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from time import perf_counter, time_ns
 from typing import Any, Final
 
@@ -106,13 +106,16 @@ def _stamp() -> int:
     return (time_ns() // 1_000_000) << 16
 
 
-def _frame(payload: bytes, seq: int, secrecy: Secrecy) -> EventFrame:
+def _frame(
+    payload: bytes, seq: int, secrecy: Secrecy, count: int = 1, meta: bytes = b"", *, compress: bool = False
+) -> EventFrame:
     return world().sealer.events(
         RECORDS.addr,
         schema_id=RECORDS.schema.id,
         first_seq=seq,
-        count=1,
-        meta=b"",
+        count=count,
+        meta=meta,
+        compress=compress,
         payload=payload,
         hlc=_stamp(),
         policy_epoch=0,
@@ -169,64 +172,25 @@ def open_signed(items: int) -> float:
     return _rate(items, lambda number: opener.open_events("d", RECORDS.addr, frames[number - 1]))
 
 
-class Path:
-    """Publish, drain, compress, seal, open, decompress, push into the reader's graph: one process, both sides."""
-
-    def __init__(self, secrecy: Secrecy) -> None:
-        self._secrecy: Secrecy = secrecy
-        self._edge, self._hub = Graph(name="edge"), Graph(name="hub")
-        self._tap = self._edge.links.tap(RECORDS, capacity=2 * FRAME_EVENTS_MAX)
-        self._inlet = self._hub.links.inlet(RECORDS, name="bridge")
-
-    def run(self, items: int) -> float:
-        """Records a second."""
-        slices = [
-            [record(number) for number in range(start, min(start + FRAME_EVENTS_MAX, items))]
-            for start in range(0, items, FRAME_EVENTS_MAX)
-        ]
-        begin = perf_counter()
-        for values in slices:
-            self._edge.publish_many(RECORDS, values)
-            while (batch := self._tap.drain(FRAME_EVENTS_MAX, FRAME_BYTES_MAX)) is not None:
-                self._carry(batch)
-        rate = items / (perf_counter() - begin)
-        assert sum(producer.counters.delivered for producer in self._inlet.producers()) >= items
-        return rate
-
-    def _carry(self, batch: Any) -> None:
-        frame = (
-            world()
-            .sealer.events(
-                RECORDS.addr,
-                schema_id=RECORDS.schema.id,
-                first_seq=batch.first_seq,
-                count=batch.count,
-                meta=batch.meta,
-                payload=batch.payload,
-                hlc=_stamp(),
-                policy_epoch=0,
-                compress=True,
-                secrecy=self._secrecy,
-            )
-            .whole()
-        )
-        opened = world().opener.open_events("d", RECORDS.addr, frame, allow_plain=self._secrecy == "none")
-        self._inlet.push(
-            opened.meta,
-            opened.payload,
-            producer=opened.sender.tag,
-            incarnation=opened.header.incarnation,
-        )
-
-
-def sealed_path(items: int) -> float:
-    """The whole path of 186-byte JSON records, sealed and signed."""
-    return Path("sealed").run(items)
-
-
-def clear_path(items: int) -> float:
-    """The same path, signed and not sealed."""
-    return Path("none").run(items)
+def whole_path(secrecy: Secrecy, items: int) -> float:
+    """Carry records from one graph to another: encode, compress, seal, open, decompress and decode."""
+    edge, hub, opener = Graph(name="edge"), Graph(name="hub"), world().opener
+    tap = edge.links.tap(RECORDS, capacity=2 * FRAME_EVENTS_MAX)
+    inlet = hub.links.inlet(RECORDS, name="bridge")
+    slices = [
+        [record(number) for number in range(start, min(start + FRAME_EVENTS_MAX, items))]
+        for start in range(0, items, FRAME_EVENTS_MAX)
+    ]
+    begin = perf_counter()
+    for values in slices:
+        edge.publish_many(RECORDS, values)
+        while (batch := tap.drain(FRAME_EVENTS_MAX, FRAME_BYTES_MAX)) is not None:
+            frame = _frame(batch.payload, batch.first_seq, secrecy, batch.count, batch.meta, compress=True)
+            got = opener.open_events("d", RECORDS.addr, frame.whole(), allow_plain=secrecy == "none")
+            inlet.push(got.meta, got.payload, producer=got.sender.tag, incarnation=got.header.incarnation)
+    rate = items / (perf_counter() - begin)
+    assert sum(producer.counters.delivered for producer in inlet.producers()) >= items
+    return rate
 
 
 def decide(items: int) -> float:
@@ -270,7 +234,11 @@ SEAL_CASES = (
     Case("seal and sign 64 KiB", "frames/s", 2_000, seal_signed, {"bare AES-256-GCM": bare_aes}),
     Case("verify and open 64 KiB", "frames/s", 1_000, open_signed, {"bare AES-256-GCM": bare_aes}),
     Case(
-        "whole path sealed, 186-byte records", "records/s", 400_000, sealed_path, {"not sealed": clear_path}
+        "whole path sealed, 186-byte records",
+        "records/s",
+        400_000,
+        partial(whole_path, "sealed"),
+        {"not sealed": partial(whole_path, "none")},
     ),
     Case("grant decision from cache", "decisions/s", 500_000, decide),
     Case("chain of three links verified", "chains/s", 500, verify_chain),

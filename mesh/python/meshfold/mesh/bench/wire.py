@@ -11,8 +11,8 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -55,27 +55,20 @@ class Edge:
         """Wait until the edge has given everything to its graph."""
         self._expect("published")
 
-    def stop(self) -> None:
+    def close(self) -> None:
         """End it."""
         assert self._child.stdin is not None
         self._child.stdin.close()
         self._child.wait(WAIT_S)
 
 
-@contextmanager
-def edge_and_hub() -> Generator[tuple[Edge, Node]]:
-    """A mesh of two processes, torn down afterwards."""
-    with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh, mesh.node("hub") as hub:
-        assert mesh.context is not None
-        edge = Edge(mesh.context.path)
-        try:
-            yield edge, hub
-        finally:
-            edge.stop()
-
-
 def _measure(items: int, wait: Callable[[Any, int], None], attach: Callable[[Node], Any]) -> float:
-    with edge_and_hub() as (edge, hub):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalMesh(Path(folder)) as mesh,
+        mesh.node("hub") as hub,
+        closing(Edge(hub.session.runtime.context.path)) as edge,
+    ):
         bridge = hub.read(records)
         bridge.ready(WAIT_S).result(WAIT_S)
         reader = attach(hub)

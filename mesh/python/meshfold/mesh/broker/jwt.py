@@ -147,17 +147,8 @@ def mint_account(
     :param operator_key: the operator's own key, or one of its signing keys
     :param revoked: login key -> seconds since 1970. Logins issued until then are refused, and their connections closed.
     """
-    limits = {
-        "subs": -1,
-        "data": -1,
-        "payload": -1,
-        "imports": -1,
-        "exports": -1,
-        "wildcards": True,
-        "conn": -1,
-        "leaf": -1,
-        "disallow_bearer": True,
-    }
+    unlimited = dict.fromkeys(("subs", "data", "payload", "imports", "exports", "conn", "leaf"), -1)
+    limits = unlimited | {"wildcards": True, "disallow_bearer": True}
     if name != SYSTEM:
         # These limits enable JetStream, which the server refuses for its system account.
         limits |= {"mem_storage": -1, "disk_storage": -1, "streams": -1, "consumer": -1}

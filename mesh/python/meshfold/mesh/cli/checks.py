@@ -78,8 +78,7 @@ def run_checks(call: Call, monitor: str | None = None) -> list[dict[str, Any]]:
     issuer = issuer_check(found.authority_dir, time.time_ns() // 1_000_000)
     if issuer is not None:
         checks.append(issuer)
-    answers = found.answers
-    checks.append(spans_check({doc["name"]: doc["spans"] for doc in answers["answers"].values()}))
+    checks.append(spans_check({doc["name"]: doc["spans"] for doc in found.answers["answers"].values()}))
     return checks
 
 

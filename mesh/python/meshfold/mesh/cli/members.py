@@ -340,8 +340,6 @@ def join(
         )
     settings = load_settings(options={"nats": nats, "creds": str(creds) if creds else None})
     login, tls = configured_login(settings), configured_tls(settings)
-    if login is not None and tls is not None:
-        login = login.over(tls)
     joined = asyncio.run(join_mesh(_token_text(token_file), folder, login=login, url=settings.nats, tls=tls))
     identity = joined.enrolment().identity
     emit(

@@ -12,7 +12,7 @@ from meshfold.mesh.cli.voters import ask_voters, change_policy
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord
 
-__all__ = ("decide", "ls", "register", "retire", "rm")
+__all__ = ("decide", "ls", "retire", "rm")
 
 Which = Annotated[str, typer.Argument(help="a member's name, or its id or the beginning of it")]
 
@@ -102,9 +102,3 @@ def decide(
         call.run(work),
         lambda found: [f"decided; {found['refused']} is refused; policy epoch {found['policy_epoch']}"],
     )
-
-
-def register(app: typer.Typer) -> None:
-    """Add the commands to `meshfold node`."""
-    for command in (ls, retire, rm, decide):
-        app.command(command.__name__)(command)

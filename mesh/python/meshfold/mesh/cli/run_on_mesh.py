@@ -9,13 +9,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import GrantDenied, TransportClosed
+from meshfold.core.errors import TransportClosed
+from meshfold.core.model.registry import Action
 from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment import AuthorityFolder
 from meshfold.mesh.enrolment.local_enrolment import OPERATOR, operator_of
 from meshfold.mesh.folders import FolderLock
 from meshfold.mesh.node import Node
+from meshfold.mesh.runtime.authorization import missing_grant
 from meshfold.mesh.telemetry import TelemetrySettings
 
 __all__ = ("run_on_mesh",)
@@ -50,13 +52,7 @@ async def _run(
     # Traces of short commands are of no use.
     async with Node(name, context, quiet=quiet, needs_keys=needs_keys, telemetry=TelemetrySettings()) as node:
         if not node.session.runtime.grants:
-            raise GrantDenied(
-                f"{name} holds no grant in mesh {context.mesh}, so nobody answers it",
-                fix=f"ask its operator for: meshfold grant issue {name} ROUTE --action META_READ",
-                principal=name,
-                action="META_READ",
-                route=">",
-            )
+            raise missing_grant(node.session.runtime.identity, Action.META_READ, "", f"query {context.mesh}")
         return await first_of(work(node), _end_of(context))
 
 

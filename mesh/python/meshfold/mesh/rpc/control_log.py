@@ -17,10 +17,10 @@ from meshfold.core.errors import (
     NoQuorum,
     NotLeader,
     QueueFull,
-    TooLarge,
     TransportClosed,
     TransportTimeout,
 )
+from meshfold.core.model.arguments import check_size
 from meshfold.core.ports import Change, LogStatus, Versioned
 from meshfold.mesh.records import VALUE_BYTES_MAX
 from meshfold.mesh.reply import Reply
@@ -144,13 +144,7 @@ class NodeLog:
         return Versioned(base64.b64decode(found["value"]), int(found["version"]))
 
     async def _submit(self, op: Op, key: str, value: bytes = b"", version: int = 0) -> int | None:
-        if len(value) > VALUE_BYTES_MAX:
-            raise TooLarge(
-                f"a value of {len(value)} bytes",
-                fix=f"use at most {VALUE_BYTES_MAX}; the log is for control state",
-                size_bytes=len(value),
-                limit_bytes=VALUE_BYTES_MAX,
-            )
+        check_size("the value", len(value), VALUE_BYTES_MAX, "keep only control state in the log", key)
         args = {
             "op": op.name,
             "key": key,

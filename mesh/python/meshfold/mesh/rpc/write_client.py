@@ -11,7 +11,8 @@ from typing import Any, Final, Generic, Literal, TypeVar
 from meshfold.consensus import Token
 from meshfold.core import Address, Event, Route
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.core.errors import ConfigError, FrameRejected, TooLarge, TransportTimeout, WiringError
+from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, WiringError
+from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.mesh.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.rpc.requester import Requester
@@ -101,14 +102,7 @@ class WriteClient:
         if time is not None and not TIME_NS_MIN <= time <= TIME_NS_MAX:
             raise WiringError(f"the time {time} ns has more than 64 bits", item="time")
         data = r.encode_value(value)
-        if len(data) > VALUE_BYTES_MAX:
-            raise TooLarge(
-                f"a request of {len(data)} bytes, above {VALUE_BYTES_MAX}",
-                fix="publish it on a route, and ask by its event's id",
-                size_bytes=len(data),
-                limit_bytes=VALUE_BYTES_MAX,
-                item=r.text,
-            )
+        check_size("the request", len(data), VALUE_BYTES_MAX, "publish it, and send its event's id", r.text)
         write = Write(
             schema=r.schema.id,
             value=data,

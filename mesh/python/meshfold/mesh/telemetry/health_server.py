@@ -7,6 +7,7 @@ the request. There is no login. On loopback the Host header must name loopback t
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import logging
 import socket
@@ -87,11 +88,8 @@ class _Server(ThreadingHTTPServer):
 
 
 def _end(connection: socket.socket) -> None:
-    try:
+    with contextlib.suppress(OSError):  # The client may have closed it already.
         connection.shutdown(socket.SHUT_RDWR)
-    except OSError:
-        # The client has closed it already.
-        return
 
 
 class _Handler(BaseHTTPRequestHandler):

@@ -43,7 +43,6 @@ class NodeProcess:
         self._reader: asyncio.Task[None] | None = None
         self.ready = asyncio.Event()
         self.identity: dict[str, Any] = {}
-        self.deaths = 0
 
     async def start(self) -> None:
         """Start the process. `ready` is set when its node is ready."""
@@ -91,14 +90,8 @@ class NodeProcess:
         await asyncio.wait({ready, self._reader}, timeout=READY_S, return_when=asyncio.FIRST_COMPLETED)
         if not self.ready.is_set():
             ready.cancel()
-            raise ConfigError(f"node {self.name} did not become ready: {self.last_line()}", item=self.name)
-
-    def last_line(self) -> str:
-        """The last line of the log."""
-        lines = (
-            self._log_path.read_text(errors="replace").strip().splitlines() if self._log_path.exists() else []
-        )
-        return lines[-1] if lines else "it said nothing"
+            lines = self._log_path.read_text(errors="replace").strip().splitlines() or ["it said nothing"]
+            raise ConfigError(f"node {self.name} did not become ready: {lines[-1]}", item=self.name)
 
     async def stop(self) -> None:
         """Send SIGTERM, and SIGKILL after 10 s. Return when the process has ended. Idempotent."""

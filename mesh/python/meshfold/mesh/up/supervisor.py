@@ -140,7 +140,7 @@ class Supervisor:
         self._health: HealthServer | None = None
         self._refused: list[dict[str, Any]] = []
         self._stop = asyncio.Event()
-        self._server_deaths = 0
+        self._died: set[str] = set()
         self._failed = False
         self._ready_s = 0.0
 
@@ -234,30 +234,22 @@ class Supervisor:
 
     async def _mend(self) -> None:
         """Restart processes that have ended, once each."""
-        server = self._mesh.server
-        if server is not None and not server.alive:
-            self._server_deaths += 1
-            if self._server_deaths > 1:
-                self._say("the server died a second time: giving up")
-                self._failed = True
-                return
-            self._say("the server died: restarting it")
+        if self._mesh.server is not None and not self._mesh.server.alive and self._may_restart("the server"):
             try:
                 self._tap.target_port = self._mesh.restart_server()
             except MeshfoldError as error:
                 self._say(f"the server died a second time, while it was restarted: giving up ({error})")
                 self._failed = True
-                return
         for child in self._children.values():
-            if child.alive or self._stop.is_set():
-                continue
-            child.deaths += 1
-            if child.deaths > 1:
-                self._say(f"{child.name} died a second time: giving up")
-                self._failed = True
-                return
-            self._say(f"{child.name} died: restarting it")
-            await child.start()
+            if not (child.alive or self._failed or self._stop.is_set()) and self._may_restart(child.name):
+                await child.start()
+
+    def _may_restart(self, name: str) -> bool:
+        """Report that a process died. Its second death ends the run."""
+        self._failed = name in self._died
+        self._died.add(name)
+        self._say(f"{name} died a second time: giving up" if self._failed else f"{name} died: restarting it")
+        return not self._failed
 
     async def _finish(self, operator: Node) -> dict[str, Any]:
         self._say("draining")

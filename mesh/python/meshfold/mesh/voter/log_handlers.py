@@ -18,7 +18,8 @@ from typing import Any, Final
 from meshfold.consensus import Command, Op
 from meshfold.consensus.usage import APP_PREFIX, owner_of
 from meshfold.core import Address
-from meshfold.core.errors import FrameRejected, GrantDenied, QueueFull, TooLarge, WiringError
+from meshfold.core.errors import FrameRejected, GrantDenied, QueueFull, WiringError
+from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Change, Versioned
 from meshfold.mesh.records import VALUE_BYTES_MAX
@@ -146,13 +147,7 @@ class LogHandlers:
             raise WiringError(f"no operation {args.get('op')!r}", item="op") from None
         if not (op is Op.DELETE and self._may_delete(sender, key)):
             self._require(sender, key, Action.OWN)
-        if len(value) > VALUE_BYTES_MAX:
-            raise TooLarge(
-                f"a value of {len(value)} bytes",
-                fix=f"use at most {VALUE_BYTES_MAX}",
-                size_bytes=len(value),
-                limit_bytes=VALUE_BYTES_MAX,
-            )
+        check_size("the value", len(value), VALUE_BYTES_MAX, "keep only control state in the log", key)
         if len(number) != 8:
             raise WiringError("the id of a command is 8 bytes", item="id")
         command = Command(op, key, value, _number(args, "version"), sender.tag + number)
