@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
-from meshfold.security.keys import sync_folder
+from meshfold.core.files import sync_path
 
 __all__ = ("SALT_BYTES", "Row", "RowLog")
 
@@ -79,7 +79,7 @@ class RowLog:
             return False
         if self._file is None:
             self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
-            sync_folder(self._path.parent)
+            sync_path(self._path.parent)
         body = msgspec.msgpack.encode(rows)
         record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
         record += bytes(-len(record) % BLOCK_BYTES)
