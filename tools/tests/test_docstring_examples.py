@@ -17,7 +17,6 @@ from meshfold.core import Graph, Schema, actors, route
 
 #: Methods of `Graph` without an example.
 PLAIN = {
-    "aclose",
     "advance",
     "close",
     "diagram",

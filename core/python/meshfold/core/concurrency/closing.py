@@ -23,10 +23,6 @@ class Closing(ABC):
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    async def aclose(self) -> None:
-        """Call `close`. For `contextlib.aclosing`."""
-        self.close()
-
     async def __aenter__(self) -> Self:
         return self
 

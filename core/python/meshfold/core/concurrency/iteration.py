@@ -107,6 +107,10 @@ class Readable(Closing, Generic[T]):
     def wait(self, timeout: float | None) -> object:
         """Sleep until an item may be available, or the end."""
 
+    async def aclose(self) -> None:
+        """Call `close`. For `contextlib.aclosing`."""
+        self.close()
+
     def __aiter__(self) -> AsyncIterator[T]:
         return self
 

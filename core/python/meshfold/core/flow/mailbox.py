@@ -296,6 +296,10 @@ class Consumer(Closing, Generic[T]):
         while (found := self.receive_nowait()) is not None:
             yield found
 
+    async def aclose(self) -> None:
+        """Call `close`. For `contextlib.aclosing`."""
+        self.close()
+
     def __aiter__(self) -> AsyncIterator[Delivery[T]]:
         return self
 

@@ -309,7 +309,7 @@ class Node:
         if site is not None:
             from meshfold.mesh.sites.reader import SiteSource
 
-            source = SiteSource(session, r, site)
+            source = SiteSource(session.site_parts(), r, site)
             source.restrict_queries()
         return session.durable.read(r, options, source)
 
@@ -328,7 +328,7 @@ class Node:
         from meshfold.mesh.sites.merge import Merge
 
         session = self._running()
-        return session.durable.merge(into, lambda: Merge(session, r, sites, into))
+        return session.durable.merge(into, lambda: Merge(session.site_parts(), r, sites, into))
 
     def request(
         self,

@@ -52,6 +52,7 @@ from meshfold.mesh.voter.voter_services import VoterServices
 
 if TYPE_CHECKING:
     from meshfold.mesh.durable.routes import DurableRoutes
+    from meshfold.mesh.sites.parts import Parts
 
 __all__ = ("Session",)
 
@@ -151,6 +152,12 @@ class Session:
         )
         payloads = StoredPayloads(self.runtime, self.voter_client, log)
         return DurableRoutes(self.runtime, self.responder, self.bridges, log, payloads)
+
+    def site_parts(self) -> Parts:
+        """Return the parts that links between sites need."""
+        from meshfold.mesh.sites.parts import Parts
+
+        return Parts(self.runtime, self.policy_sync, self.voter_client, self.responder, self.durable)
 
     def _outboxes(self) -> list[dict[str, Any]]:
         return self.durable.figures() if "durable" in vars(self) else []

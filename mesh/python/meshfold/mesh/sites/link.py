@@ -91,7 +91,7 @@ async def run_link(
     :raises ConfigError: if there is no such link, it runs already, or it belongs to another node
     :raises StoreUnavailable, StoreDamaged: if its journal cannot be used
     """
-    parts = node.session
+    parts = node.session.site_parts()
     folder = LinkFolder(parts.runtime.context.state_dir, site)
     settings = folder.read()
     if settings.ours.node_pub != parts.runtime.keys.node_pub:
@@ -120,7 +120,7 @@ class _Link:
         journal: Journal,
         tasks: asyncio.TaskGroup,
     ) -> None:
-        parts = self._parts = node.session
+        parts = self._parts = node.session.site_parts()
         runtime = self._runtime = parts.runtime
         self._folder, self._invitation = folder, settings.invitation
         self._log, self._voters, self._policy_sync = parts.durable.log, parts.voter_client, parts.policy_sync

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from functools import cached_property
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from meshfold.mesh.durable.routes import DurableRoutes
@@ -15,40 +15,27 @@ from meshfold.mesh.runtime.runtime import Runtime
 __all__ = ("LinkNode", "Parts")
 
 
-class Parts(Protocol):
-    """The parts of a node."""
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The parts of a node that links and their readers call."""
 
-    @property
-    def runtime(self) -> Runtime:
-        """Its identity, grants and clock."""
-        ...
+    runtime: Runtime
+    #: says whether the node would hear of a revocation
+    policy_sync: PolicySync
+    voter_client: VoterClient
+    responder: Handlers
+    durable: DurableRoutes
 
-    @property
-    def policy_sync(self) -> PolicySync:
-        """Says whether it would hear of a revocation."""
-        ...
 
-    @property
-    def voter_client(self) -> VoterClient:
-        """Asks the voters."""
-        ...
-
-    @property
-    def responder(self) -> Handlers:
-        """Answers queries."""
-        ...
-
-    @cached_property
-    def durable(self) -> DurableRoutes:
-        """Its durable routes."""
-        ...
+class _HasParts(Protocol):
+    def site_parts(self) -> Parts: ...
 
 
 class LinkNode(Protocol):
     """A connected `Node`."""
 
     @property
-    def session(self) -> Parts:
+    def session(self) -> _HasParts:
         """Its parts."""
         ...
 

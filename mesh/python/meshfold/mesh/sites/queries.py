@@ -48,7 +48,7 @@ class SiteQueries:
     def __init__(
         self, node: LinkNode, site: str, post: Callable[[Ask | Answer], bool], recipient: bytes
     ) -> None:
-        self._node, self._runtime = node, node.session.runtime
+        self._node, self._runtime = node, node.session.site_parts().runtime
         self._site, self._post, self._recipient = site, post, recipient
         self._open: list[Ask] = []
         self._answers: dict[bytes, asyncio.Future[bytes]] = {}
