@@ -40,6 +40,8 @@ class Machine:
     def __init__(self, folder: Path, *via: str, environ: dict[str, str] | None = None) -> None:
         self.folder = folder
         self._via = via
+        #: the interpreter whose Meshfold is installed on this machine
+        self.python = sys.executable
         self.environ = environ or {}
         folder.mkdir()
         self.processes: list[subprocess.Popen[str]] = []
@@ -65,7 +67,7 @@ class Machine:
 
     def start_meshfold(self, *arguments: str) -> subprocess.Popen[str]:
         """Start a `meshfold` command that keeps running."""
-        return self.start(sys.executable, "-m", "meshfold.mesh", *arguments)
+        return self.start(self.python, "-m", "meshfold.mesh", *arguments)
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a program and wait until it ends."""
@@ -82,7 +84,7 @@ class Machine:
 
     def meshfold(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a `meshfold` command and wait until it ends."""
-        return self.run(sys.executable, "-m", "meshfold.mesh", *arguments)
+        return self.run(self.python, "-m", "meshfold.mesh", *arguments)
 
     def ask(self, *arguments: str) -> Any:
         """Run a `meshfold` command that must succeed, and return its JSON document."""

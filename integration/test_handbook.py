@@ -1,4 +1,7 @@
-"""Runs the commands of docs/operate on hosts that are network namespaces. The test starts the units' commands in place of systemd."""
+"""Runs the commands of docs/operate on hosts that are network namespaces. The test starts the units' commands in place of systemd.
+
+If MESHFOLD_TEST_PREVIOUS names a checkout of the previous version after `make bootstrap`, the hosts start with that version.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,9 @@ import re
 import shlex
 import shutil
 import subprocess
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -34,8 +39,19 @@ class Plant:
         self.hosts = {
             name: Machine(folder / name, "ip", "netns", "exec", self._switch + name) for name in ADDRESSES
         }
+        self._disk = folder / "b/node"
 
     def wire(self) -> None:
+        if previous := os.environ.get("MESHFOLD_TEST_PREVIOUS"):
+            for name in ("a", "b", "c", "edge"):
+                self.hosts[name].python = f"{previous}/.venv/bin/python"
+        # Host b has a disk of its own, and host c a clock of its own.
+        self._disk.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m,mode=700", "disk", self._disk], check=True)
+        clock = self.hosts["c"].environ["LD_PRELOAD"] = str(self.hosts["c"].folder / "clock.so")
+        subprocess.run(
+            ["cc", "-shared", "-fPIC", "-o", clock, Path(__file__).with_name("wrong_clock.c")], check=True
+        )
         ip(f"netns add {self._switch}")
         ip(f"-n {self._switch} link add switch up type bridge")
         for name, number in ADDRESSES.items():
@@ -59,14 +75,14 @@ class Plant:
             process.kill()
             process.wait()
 
-    def follow(self, page: str, section: str = "") -> None:
-        """Run the commands of a page, or of one section."""
+    def follow(self, page: str, section: str = "", on: str = "") -> None:
+        """Run the commands of a page, or of one section. `on` replaces the host of all commands."""
         text = (HANDBOOK / page).read_text()
         text = text.split(f"## {section}\n")[1].split("\n## ")[0] if section else text
         commands = re.findall(r"^([a-d])[$#] (.*)$", text, re.MULTILINE)
         assert commands
         for host, line in commands:
-            self.run(host, line)
+            self.run(on or host, line)
 
     def run(self, host: str, line: str) -> None:
         machine = self.hosts[host]
@@ -76,6 +92,14 @@ class Plant:
                     shutil.copy(machine.folder / file, self.hosts[target[:-1]].folder)
             case ["rm", "-r", path]:
                 shutil.rmtree(path)
+            case ["/opt/meshfold/bin/pip", "install", *_]:
+                service = machine.folder / "meshfold.service"
+                service.write_text(service.read_text().replace(machine.python, sys.executable))
+                machine.python = sys.executable
+            case ["timedatectl", "set-ntp", "true"]:
+                (machine.folder / "wrong-clock").unlink()
+            case ["journalctl", "--vacuum-size=100M"]:
+                (self._disk / "filler").unlink()
             case ["systemctl", "enable" as verb, "--now", *units] | ["systemctl", verb, *units]:
                 for unit in units:
                     self._systemctl(host, verb, unit)
@@ -118,11 +142,26 @@ class Plant:
         self.run(host, f"meshfold key rotate edge/host/memory {CONTEXT}")
         self.run(host, f"meshfold route latest edge/host/memory {CONTEXT}")
 
+    def fill_disk(self) -> None:
+        with suppress(OSError):
+            (self._disk / "filler").write_bytes(bytes(65 << 20))
+
+    def doctor_says(self, words: str, meanwhile: Callable[[], object] = lambda: None) -> None:
+        said = [""]
+
+        def says() -> bool:
+            meanwhile()
+            said[0] = self.hosts["a"].meshfold("doctor", *CONTEXT.split()).stdout
+            return words in said[0]
+
+        wait_for(says, lambda: said[0])
+
     def close(self) -> None:
         for machine in self.hosts.values():
             for process in machine.processes:
                 process.kill()
             machine.stop()
+        subprocess.run(["umount", "--lazy", self._disk], check=False)
         for name in ("", *ADDRESSES):
             subprocess.run(["ip", "netns", "del", self._switch + name], check=False)
 
@@ -144,13 +183,26 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     plant.run("b", f"meshfold invite edge --out ../edge/token {CONTEXT}")
     plant.hosts["edge"].start_meshfold("node", "run", "--dir=node", "--token-file=token", "--app=sampler")
     plant.works("c")
+    for host, other in ("ca", "ab", "bc"):
+        plant.follow("maintenance.md", "Upgrade", on=host)
+        plant.works(host)
+        plant.run(other, f"meshfold route latest {host}/host/memory {CONTEXT}")
+
+    plant.fill_disk()
+    plant.doctor_says("No space left", meanwhile=lambda: plant.works("a"))
+    plant.follow("recovery.md", "A full disk")
+    (plant.hosts["c"].folder / "wrong-clock").touch()
+    plant.doctor_says("the clock of c")
+    plant.works("a")
+    plant.follow("recovery.md", "A wrong clock")
+
     for lost, other in ("ab", "bc", "ca"):
         plant.power_off(lost)
         plant.works(other)
         plant.plug(lost)
         plant.run(lost, "systemctl start meshfold-nats meshfold")
         plant.run(other, f"meshfold route latest {lost}/host/memory {CONTEXT}")
-    plant.follow("maintenance.md")
+    plant.follow("maintenance.md", "Certificates and keys")
     plant.follow("recovery.md", "A lost NATS server")
 
     for lost in "bc":

@@ -41,9 +41,9 @@ def eventually(condition: Callable[[], Any]) -> Any:
 
 
 class Cluster:
-    """Starts the cluster with an image of the Docker engine. `kubectl` and `helm` then use it."""
+    """Starts the cluster with images of the Docker engine. `kubectl` and `helm` then use it."""
 
-    def __init__(self, folder: Path, image: str) -> None:
+    def __init__(self, folder: Path, *images: str) -> None:
         assert not any(name.startswith(("e", "w")) for _, name in socket.if_nameindex()), (
             "use tools/cluster_test.sh"
         )
@@ -51,7 +51,7 @@ class Cluster:
         self._processes: list[subprocess.Popen[bytes]] = []
         self._network()
         self._control_plane()
-        self._runtime(image)
+        self._runtime(images)
         self._node()
         self._volumes()
 
@@ -115,7 +115,7 @@ class Cluster:
             root_ca_file="apiserver.crt",
         )
 
-    def _runtime(self, image: str) -> None:
+    def _runtime(self, images: tuple[str, ...]) -> None:
         settings = f"""
             version = 2
             root = "{self._folder}/containerd"
@@ -125,13 +125,13 @@ class Cluster:
             cni = {{bin_dir = "/usr/lib/cni", conf_dir = "{self._folder}"}}
         """
         self._start("containerd", config=self._write("containerd.toml", settings))
-        container = run("docker", "create", image).strip()
+        container = run("docker", "create", images[0]).strip()
         run(
             "docker", "commit", '--change=ENTRYPOINT ["sleep"]', '--change=CMD ["infinity"]', container, PAUSE
         )
         run("docker", "rm", "--volumes", container)
         archive = self._folder / "images.tar"
-        run("docker", "save", "--output", archive, image, PAUSE)
+        run("docker", "save", "--output", archive, *images, PAUSE)
         run("ctr", "--namespace=k8s.io", "images", "import", archive)
         archive.unlink()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from one_node_cluster import WAIT_S, Cluster, eventually, run
+from meshfold.mesh.broker import find_server
+from one_node_cluster import NODE, WAIT_S, Cluster, eventually, run
 
 pytestmark = pytest.mark.timeout(3 * WAIT_S)
 
@@ -20,8 +22,10 @@ CHART = HERE.parent / "meshfold"
 VOTERS = "demo-meshfold-voters"
 TIMEOUT = f"--timeout={WAIT_S}s"
 IMAGE = os.environ["MESHFOLD_TEST_IMAGE"]
+#: A checkout of the previous version, and its image.
+PREVIOUS = os.environ.get("MESHFOLD_TEST_PREVIOUS")
+PREVIOUS_IMAGE = "meshfold-test/node:previous"
 VALUES: dict[str, Any] = {
-    "image": dict(zip(("repository", "tag"), IMAGE.split(":"), strict=True)),
     "voters": {"replicas": 3},
     "workers": [
         {"name": "source", "app": "numbers_app:publish", "owns": ["line"], "strategy": {"type": "Recreate"}},
@@ -35,7 +39,7 @@ VALUES: dict[str, Any] = {
 
 @pytest.fixture(scope="module", autouse=True)
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    running = Cluster(tmp_path_factory.mktemp("cluster"), IMAGE)
+    running = Cluster(tmp_path_factory.mktemp("cluster"), IMAGE, *([PREVIOUS_IMAGE] if PREVIOUS else []))
     run("kubectl", "label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
     run("kubectl", "create", "configmap", "app", f"--from-file={HERE / 'numbers_app.py'}")
     yield
@@ -50,19 +54,14 @@ def logs() -> Iterator[None]:
         subprocess.run(["kubectl", *command.split()], check=False)
 
 
-def install(*options: str) -> None:
-    run(
-        "helm",
-        "upgrade",
-        "--install",
-        "demo",
-        CHART,
-        "--values=-",
-        "--wait",
-        TIMEOUT,
-        *options,
-        given=json.dumps(VALUES),
-    )
+def upgrade(*options: str, chart: Path = CHART, image: str = IMAGE) -> None:
+    repository, tag = image.split(":")
+    values = json.dumps(VALUES | {"image": {"repository": repository, "tag": tag}})
+    run("helm", "upgrade", "--install", "demo", chart, "--values=-", TIMEOUT, *options, given=values)
+
+
+def install(*options: str, chart: Path = CHART, image: str = IMAGE) -> None:
+    upgrade("--wait", *options, chart=chart, image=image)
     run("helm", "test", "demo", "--logs", TIMEOUT)
 
 
@@ -99,6 +98,11 @@ def nothing_lost() -> Iterator[None]:
     after = flowing()
     assert (after["missing"], after["repeated"]) == (before["missing"], 0)
     assert eventually(lambda: meshfold("audit", "flow"))["unexplained"] == 0
+
+
+def remove_everything() -> None:
+    run("helm", "uninstall", "demo", "--ignore-not-found", "--wait", "--cascade=foreground", TIMEOUT)
+    run("kubectl", "delete", "pods,persistentvolumeclaims,secrets", "--all", TIMEOUT)
 
 
 def restart(what: str) -> None:
@@ -168,3 +172,39 @@ def test_uninstall_keeps_volumes_and_passphrase_and_a_new_release_continues_the_
     install()
     assert voters() == before
     flowing()
+
+
+@pytest.mark.skipif(not PREVIOUS, reason="MESHFOLD_TEST_PREVIOUS is not set")
+def test_an_upgrade_from_the_previous_chart_and_image_loses_nothing() -> None:
+    remove_everything()
+    install(chart=Path(f"{PREVIOUS}/helm/meshfold"), image=PREVIOUS_IMAGE)
+    before = voters()
+    # The sink has the ledger, so it is upgraded last.
+    sink = "deployment/demo-meshfold-sink"
+    run("kubectl", "rollout", "pause", sink)
+    with nothing_lost():
+        upgrade()
+        for part in (
+            f"statefulset/{VOTERS}",
+            "statefulset/demo-meshfold-nats",
+            "deployment/demo-meshfold-source",
+        ):
+            run("kubectl", "rollout", "status", part, TIMEOUT)
+        assert voters() == before
+    run("kubectl", "rollout", "resume", sink)
+    install()
+    flowing()
+
+
+def test_a_release_runs_on_an_external_nats_server() -> None:
+    remove_everything()
+    token = secrets.token_hex()
+    run("kubectl", "create", "secret", "generic", "nats-login", f"--from-literal=token={token}")
+    with subprocess.Popen([find_server(), "--addr", NODE, "--auth", token]) as server:
+        try:
+            install(f"--set=broker.url=nats://{NODE}:4222,broker.auth.existingSecret=nats-login")
+            assert "nats" not in run("kubectl", "get", "statefulsets")
+            with nothing_lost():
+                voters()
+        finally:
+            server.kill()
