@@ -90,6 +90,8 @@ class Plant:
             case ["scp", *files, target]:
                 for file in files:
                     shutil.copy(machine.folder / file, self.hosts[target[:-1]].folder)
+            case ["cp", *_] as command:
+                machine.run(*command).check_returncode()
             case ["rm", "-r", path]:
                 shutil.rmtree(path)
             case ["/opt/meshfold/bin/pip", "install", *_]:
@@ -179,7 +181,8 @@ def plant(tmp_path: Path) -> Iterator[Plant]:
 
 
 def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_fourth(plant: Plant) -> None:
-    plant.follow("three-hosts.md")
+    for section in ("Create the mesh", "Start the services", "Add the voters"):
+        plant.follow("three-hosts.md", section)
     plant.run("b", f"meshfold invite edge --out ../edge/token {CONTEXT}")
     plant.hosts["edge"].start_meshfold("node", "run", "--dir=node", "--token-file=token", "--app=sampler")
     plant.works("c")
@@ -187,6 +190,7 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
         plant.follow("maintenance.md", "Upgrade", on=host)
         plant.works(host)
         plant.run(other, f"meshfold route latest {host}/host/memory {CONTEXT}")
+    plant.follow("three-hosts.md", "Run your application")
 
     plant.fill_disk()
     plant.doctor_says("No space left", meanwhile=lambda: plant.works("a"))
@@ -219,3 +223,7 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     plant.plug("d")
     plant.follow("backup.md", "Restore it")
     plant.works("d")
+    plant.hosts["b"].run("find", "node", "-mindepth", "1", "-delete").check_returncode()
+    plant.plug("b")
+    plant.follow("backup.md", "Return to three voters")
+    plant.works("b")

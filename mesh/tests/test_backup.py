@@ -14,6 +14,8 @@ from separate_folders import LOCK, founded
 async def test_a_wrong_key_a_damaged_file_and_a_folder_in_use_are_refused(tmp_path: Path) -> None:
     wrong, target = RootLock(key=bytes(32)), tmp_path / "new" / "hub"
     async with founded(tmp_path, "hub"):
+        for name in ("audit.log.1", "durable.db-wal"):
+            (tmp_path / "hub/nodes/hub" / name).touch()
         backup = create_backup(tmp_path / "hub", LOCK)
     with pytest.raises(ConfigError, match="wrong passphrase or key"):
         create_backup(tmp_path / "hub", wrong)
@@ -31,5 +33,6 @@ async def test_a_wrong_key_a_damaged_file_and_a_folder_in_use_are_refused(tmp_pa
     with pytest.raises(ConfigError, match="not empty"):
         restore_backup(backup, target, LOCK)
     (target / "kept").rmdir()
-    restore_backup(backup, target, LOCK)
-    assert (target / "context.json").is_file()
+    _, created = restore_backup(backup, target, LOCK)
+    assert created and (target / "context.json").is_file()
+    assert not [*target.rglob("audit.log*"), *target.rglob("durable.db*")]

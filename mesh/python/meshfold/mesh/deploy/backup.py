@@ -6,6 +6,7 @@ import contextlib
 import os
 import tempfile
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -22,8 +23,12 @@ __all__ = ("BACKUP_BYTES_MAX", "create_backup", "restore_backup")
 MAGIC: Final = b"meshfold-backup/1\n"
 BACKUP_BYTES_MAX: Final = 1 << 30
 TRIES_MAX: Final = 50
-#: What a backup contains. Events, audit logs and the data of a NATS server are in other folders.
+#: What a backup contains.
 PATTERNS: Final = ("*", "authority/**/*", "voter/**/*", "nodes/*/*")
+#: Files that begin with these names are left out. They are large, and a copy of a database in use is not consistent.
+LEFT_OUT: Final = ("audit.log", "durable.db")
+#: The entry of a backup that has its time.
+CREATED: Final = "backup-created"
 
 
 def create_backup(folder: Path, lock: RootLock) -> bytes:
@@ -41,6 +46,7 @@ def create_backup(folder: Path, lock: RootLock) -> bytes:
         with contextlib.suppress(FileNotFoundError):
             before = _files(folder)
             content = {name: (folder / name).read_bytes() for name in before}
+            content[CREATED] = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} UTC".encode()
             # Logs may have grown. Every other change replaces, adds or removes a file.
             if _files(folder) == before:
                 return MAGIC + seal_secret(
@@ -53,7 +59,8 @@ def create_backup(folder: Path, lock: RootLock) -> bytes:
 
 def _files(folder: Path) -> dict[str, int]:
     """Return the inode of each file by its relative path."""
-    paths = sorted(path for pattern in PATTERNS for path in folder.glob(pattern) if path.is_file())
+    found = (path for pattern in PATTERNS for path in folder.glob(pattern))
+    paths = sorted(path for path in found if path.is_file() and not path.name.startswith(LEFT_OUT))
     if sum(path.stat().st_size for path in paths) > BACKUP_BYTES_MAX // 2:
         raise ConfigError(
             f"{folder} is too large for a backup", fix="move other files out of it", item="--dir"
@@ -63,11 +70,12 @@ def _files(folder: Path) -> dict[str, int]:
 
 def restore_backup(
     backup: bytes, folder: Path, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
-) -> Rebuilt:
+) -> tuple[Rebuilt, str | None]:
     """Create a state folder in which the saved voter is the only voter. It appears completely or not at all.
 
     :param newer_policy: as for `rebuild`
     :param dry_run: check the backup, and create nothing
+    :returns: what the voter starts from, and the time of the backup if it has one
     :raises ConfigError: if the folder is not empty, the backup is damaged, or the lock is the wrong one
     :raises StoreDamaged: if the saved control log is damaged
     :raises OSError: if the folder cannot be written
@@ -75,6 +83,7 @@ def restore_backup(
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty", fix="restore into a new folder", item="--dir")
     files = _unpack(backup, lock)
+    created = files.pop(CREATED, b"").decode() or None
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
         fresh = Path(temporary) / "state"
@@ -95,7 +104,7 @@ def restore_backup(
         if not dry_run:
             fresh.replace(folder)
             os.sync()
-    return rebuilt
+    return rebuilt, created
 
 
 def _unpack(backup: bytes, lock: RootLock) -> dict[str, bytes]:

@@ -57,6 +57,8 @@ def _command(*words: object) -> str:
 def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
     """Return the unit that runs the node of an absolute state folder, with further options of `meshfold node run`."""
     more = (
+        # Python finds the modules of apps in the user's home folder.
+        "WorkingDirectory=-~",
         f"ReadWritePaths={_quoted(folder)}",
         f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')}",
         "EnvironmentFile=-/etc/default/%N",
