@@ -159,6 +159,7 @@ async def test_members_are_found_while_the_leading_voter_has_a_wrong_clock(
             set_clock(leader, 3600)
             await until(lambda: not leader.session.runtime.directory.present())
             await until(lambda: bool(leader.session.clock_check.problem()))
+            assert three.context is not None
             # Without heartbeats, this node does not notice that the leader is silent.
             async with Node("edge", three.context, quiet=True) as asker:
                 await asker.control_log.get("app/edge/led")
