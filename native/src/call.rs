@@ -13,6 +13,7 @@ use pyo3::types::PyTuple;
     unsafe_code,
     reason = "the number of arguments varies, which Rust cannot check"
 )]
+#[inline]
 pub(crate) fn call<'py>(
     py: Python<'py>,
     function: &Py<PyAny>,

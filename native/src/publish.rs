@@ -10,7 +10,7 @@ use std::sync::{Arc, MutexGuard};
 use meshfold_core::engine::{Intake, Outcome, Path};
 use meshfold_core::event::Event as Inner;
 use meshfold_core::payload::Payload;
-use meshfold_core::value::Codec;
+use meshfold_core::value::{Codec, Value};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyString};
 
@@ -23,6 +23,7 @@ use crate::graph::{GraphBase, State, me};
 use crate::route::RouteBase;
 use crate::spare::Taken;
 use crate::turn::Full;
+use crate::values::take;
 
 impl GraphBase {
     /// Publish one value. `owner` is true if the owner of the route publishes it.
@@ -139,46 +140,22 @@ impl GraphBase {
     }
 
     /// Call the only function, or chain of functions, that a deferred event leads to. This thread owns the turn meanwhile.
-    fn call_before(
-        &self,
+    fn call_before<'a>(
+        &'a self,
         py: Python<'_>,
-        mut state: MutexGuard<'_, State>,
+        mut state: MutexGuard<'a, State>,
         (node, function): (u32, usize),
         value: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        let callback = state.callback(node);
-        let beside = state.engine.beside().cloned();
         state.owner = me();
-        drop(state);
         let mut interrupted = None;
-        let mut outcome = match callback.as_deref() {
-            Some(Callback::Node(functions)) => {
-                let result = match beside {
-                    None => functions.call(py, self, function, slice::from_ref(value)),
-                    Some(beside) => self.given(py, &beside).and_then(|beside| {
-                        functions.call(py, self, function, &[value.clone(), beside])
-                    }),
-                };
-                outcome_of(py, result, &mut interrupted)
-            }
-            _ => Outcome::Discard,
+        let (mut state, outcome) = if state.engine.defers_chain() {
+            self.call_chain(state, node, value.clone(), &mut interrupted)
+        } else {
+            let result = self.call_stage(state, (node, function), value);
+            let outcome = outcome_of(py, result, &mut interrupted);
+            (self.unsettled(), outcome)
         };
-        drop(callback);
-        let mut state = self.unsettled();
-        while let Some((next, value)) = state.engine.pass_on(&outcome) {
-            let callback = state.callback(next);
-            drop(state);
-            outcome = match callback.as_deref() {
-                Some(Callback::Node(functions)) => outcome_of(
-                    py,
-                    functions.run(py, self, Some(0), &value),
-                    &mut interrupted,
-                ),
-                _ => Outcome::Discard,
-            };
-            drop(callback);
-            state = self.unsettled();
-        }
         if let Some((call, outcome)) = state.engine.called(outcome) {
             state.engine.resume(call, outcome);
             return self.turn(py, state, interrupted);
@@ -187,6 +164,67 @@ impl GraphBase {
         drop(state);
         self.deferred_drops.empty();
         interrupted.map_or(Ok(()), Err)
+    }
+
+    /// Release the lock, and call the functions of a stage with a value and the other side of its join.
+    fn call_stage(
+        &self,
+        state: MutexGuard<'_, State>,
+        (node, function): (u32, usize),
+        value: &Bound<'_, PyAny>,
+    ) -> PyResult<Outcome> {
+        let (py, callback) = (value.py(), state.callback(node));
+        let beside = state.engine.beside().cloned();
+        drop(state);
+        let Some(Callback::Node(functions)) = callback.as_deref() else {
+            return Ok(Outcome::Discard);
+        };
+        match beside {
+            None => functions.call(py, self, function, slice::from_ref(value)),
+            Some(beside) => functions.call(
+                py,
+                self,
+                function,
+                &[value.clone(), self.given(py, &beside)?],
+            ),
+        }
+    }
+
+    /// Call the actors of a chain, each without the lock. Return the lock, and the outcome of the last one called.
+    #[inline]
+    fn call_chain<'a>(
+        &'a self,
+        mut state: MutexGuard<'a, State>,
+        mut node: u32,
+        mut value: Bound<'_, PyAny>,
+        interrupted: &mut Option<PyErr>,
+    ) -> (MutexGuard<'a, State>, Outcome) {
+        let (py, mut converted) = (value.py(), None);
+        loop {
+            let map = state.callbacks.get(&node).and_then(|known| known.map(0));
+            let map = map.map(|map| map.bind(py).clone());
+            drop(state);
+            let given = converted.map_or(Ok(value), |other| self.given(py, &other));
+            let made = map.map(|map| call(py, map.as_unbound(), &[given?]));
+            let outcome;
+            (outcome, value) = match made {
+                Some(Ok(made)) => match take(&made, &self.deferred_drops) {
+                    number @ (Value::Float(_) | Value::Int(_)) => (Outcome::Value(number), made),
+                    // Freeing any other object may run Python code, so it must not live until the lock is taken.
+                    other => (Outcome::Value(other), py.None().into_bound(py)),
+                },
+                Some(Err(error)) => (
+                    outcome_of(py, Err(error), interrupted),
+                    py.None().into_bound(py),
+                ),
+                None => (Outcome::Discard, py.None().into_bound(py)),
+            };
+            state = self.unsettled();
+            match state.engine.pass_on(&outcome) {
+                Some(next) => (node, converted) = next,
+                None => return (state, outcome),
+            }
+        }
     }
 
     /// Call the direct observers of a route with an event. This thread owns the turn meanwhile, and then runs what the

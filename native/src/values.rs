@@ -112,10 +112,15 @@ impl Drop for Held {
 }
 
 /// Convert a Python value for the engine.
+#[inline]
 pub(crate) fn take(value: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -> Value {
-    if let Ok(float) = value.cast_exact::<PyFloat>() {
-        return Value::Float(float.value());
+    match value.cast_exact::<PyFloat>() {
+        Ok(float) => Value::Float(float.value()),
+        Err(_) => take_other(value, deferred_drops),
     }
+}
+
+fn take_other(value: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -> Value {
     if let Ok(truth) = value.cast_exact::<PyBool>() {
         return Value::Bool(truth.is_true());
     }

@@ -131,31 +131,39 @@ impl Engine {
         self.nodes.get(&id)?.beside()
     }
 
-    /// Keep the result of an actor in a chain, and return the next actor with the value to call it with. If this returns
-    /// None, pass the result to `called`.
+    /// Whether the callback that `defer` returned is the first actor of a chain.
     #[inline]
-    pub fn pass_on(&mut self, outcome: &Outcome) -> Option<(u32, Value)> {
+    pub fn defers_chain(&self) -> bool {
+        !self.deferred.chain.is_empty()
+    }
+
+    /// Keep the result of an actor in a chain. Return the next actor, and the value to call it with unless that is the
+    /// same number. If this returns None, pass the result to `called`.
+    #[inline]
+    pub fn pass_on(&mut self, outcome: &Outcome) -> Option<(u32, Option<Value>)> {
         let waiting = &mut self.deferred;
         let (next, _) = *waiting.chain.get(waiting.passed + 1)?;
         let (Outcome::Value(value), Some(_)) = (outcome, &waiting.called) else {
             return None;
         };
         let sink = waiting.chain[waiting.passed].1;
-        let value = match (self.routes[sink].codec, value) {
-            (Codec::Float, Value::Float(_)) | (Codec::Int, Value::Int(_)) => value.clone(),
-            (codec, _) => Value::decode(
-                codec,
-                Some(&value.encode(codec, sink).filter(Payload::is_inline)?),
-                sink,
-            ),
+        let (kept, converted) = match (self.routes[sink].codec, value) {
+            (Codec::Float, Value::Float(float)) => (Value::Float(*float), None),
+            (Codec::Int, Value::Int(int)) => (Value::Int(*int), None),
+            (codec, _) => {
+                let payload = value.encode(codec, sink).filter(Payload::is_inline)?;
+                let value = Value::decode(codec, Some(&payload), sink);
+                (value.clone(), Some(value))
+            }
         };
-        waiting.between[waiting.passed].push(value.clone());
+        waiting.between[waiting.passed].push(kept);
         waiting.passed += 1;
-        Some((next, value))
+        Some((next, converted))
     }
 
     /// Handle the result of the callback that `defer` returned. If this returns a call, the event is in its turn now:
     /// continue with `resume`.
+    #[inline]
     pub fn called(&mut self, outcome: Outcome) -> Option<(Call, Outcome)> {
         if let Some(call) = self.deferred.call.take() {
             return Some((*call, outcome));
@@ -189,10 +197,14 @@ impl Engine {
     }
 
     /// Whether the engine can encode a result of the callback for its route.
+    #[inline]
     fn fits(&self, value: &Value) -> bool {
         let last = self.deferred.chain.last().map(|(_, sink)| *sink);
         let sink = last.or_else(|| self.nodes.get(&self.deferred.function?.0)?.outputs().next());
-        sink.is_some_and(|sink| value.encode(self.routes[sink].codec, sink).is_some())
+        sink.is_some_and(|sink| match (self.routes[sink].codec, value) {
+            (Codec::Float, Value::Float(_)) | (Codec::Int, Value::Int(_)) => true,
+            (codec, _) => value.encode(codec, sink).is_some(),
+        })
     }
 
     /// Whether only direct observers read a route.
@@ -274,7 +286,7 @@ impl Engine {
         self.land_loads(&mut execution, route, vec![Load::Chunk(chunk, landing)]);
         self.travel(execution);
         for link in 0..self.deferred.between.len() {
-            let results = take(&mut self.deferred.between[link]);
+            let results = replace(&mut self.deferred.between[link], Vec::with_capacity(len));
             if let Some(Step::ApplyRun(call)) = self.next.take() {
                 let made = made_of(&call.batches, len, (0..len as u32).collect(), results);
                 self.resume_run(*call, made);
