@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 import pytest
 from meshfold.core import Graph, Schema, SchemaMismatch, WiringError, WouldBlock, expression, route
-from meshfold.core.actors import DeadLetter, Network, Restart, Retry, Stop, actor, template
+from meshfold.core.actors import DeadLetter, Network, Restart, Retry, Skip, Stop, actor, template
 from meshfold.core.actors.streams.frames import DATA, END, STREAMS_MAX, Frame
 from meshfold.core.stores import Keyspace
-from sample_actors import unexplained
+from sample_actors import kinds, unexplained
 from template_rig import PATIENCE, Rig
 
 
@@ -412,3 +412,49 @@ def test_r13_two_python_actors_behind_a_native_one_never_freeze() -> None:
                 300,
                 300,
             ]
+
+
+def timeouts(*, broken: bool) -> dict[str, Any]:
+    """Return a machine that goes to `b` after 1 s. If that fails, it goes to `c` after 5 s."""
+    return {
+        "initial": "a",
+        "states": {
+            "a": {"after": [{"seconds": 1, "target": "b"}, {"seconds": 5, "target": "c"}]},
+            "b": {"always": "b"} if broken else {},
+            "c": {},
+        },
+    }
+
+
+@pytest.mark.parametrize(
+    ("policy", "reports"),
+    [
+        (Skip(), ["failed"]),
+        (DeadLetter(), ["failed", "dead_letter"]),
+        (Retry(1, backoff=1), ["failed", "retried", "failed", "dead_letter"]),
+        (Restart(1, then=Skip()), ["failed", "restarted", "failed"]),
+    ],
+)
+def test_r09_the_policy_applies_to_a_timer_of_a_template(policy: Any, reports: list[str]) -> None:
+    with Rig("machine", timeouts(broken=True), on_failure=policy) as rig:
+        for _ in range(5):
+            rig.wait(1)
+        found = rig.taken()
+        assert kinds(rig.net) == reports
+        assert [value for port, value in found if port == "state"] == ["a", "c"]
+        assert [port for port, _ in found].count("dead_letters") == reports.count("dead_letter")
+        assert (rig.graph.failures()[0], rig.net.redrive("it")) == (reports.count("failed"), 0)
+
+
+@pytest.mark.parametrize("initial", ["a", "b"])
+def test_r09_a_replacement_repeats_the_timer_or_start_that_stopped_a_template(initial: str) -> None:
+    with Rig("machine", timeouts(broken=True) | {"initial": initial}, on_failure=Stop()) as rig:
+        rig.taken()
+        rig.wait(10)
+        rig.send("control", "set:c")
+        rig.restart()
+        assert (kinds(rig.net), rig.taken()) == (["failed", "stopped"] * 2, [])
+        rig.net.replace("it", template("machine", **timeouts(broken=False) | {"initial": initial}))
+        assert [value for port, value in rig.taken() if port == "state"] == ["b", "c"]
+        assert rig.net.drain()
+        assert unexplained(rig.graph) == 0

@@ -9,6 +9,11 @@ use crate::operator::tick::inputs_of;
 use crate::operator::{Fate, Item, Move, Out};
 use crate::value::Value;
 
+// Ticks that no event has caused have these numbers instead of a port. They are part of saved states.
+pub(super) const START: usize = 1000;
+pub(super) const TIMER: usize = 1001;
+pub(super) const DRAIN: usize = 1002;
+
 /// A tick that is not complete.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Waiting {
@@ -24,7 +29,7 @@ impl Waiting {
     /// The events that are pending, as (input, id).
     pub(super) fn events(&self) -> impl Iterator<Item = (usize, EventId)> + '_ {
         let (last, joined) = inputs_of(&self.item.value);
-        let alone = last.is_none().then_some((self.port, self.item.id));
+        let alone = (last.is_none() && self.port < START).then_some((self.port, self.item.id));
         let all = joined
             .map(|(input, event)| (input, event.id()))
             .chain(alone);

@@ -256,17 +256,20 @@ impl Behavior for Machine {
     }
 
     fn on_time(&mut self, tick: &mut Tick) -> Outcome {
-        let Some(at) = &mut self.position else {
-            return Ok(());
-        };
-        let number = at.timeouts;
-        at.timeouts += 1;
         tick.item.mark(DET_PROCESSING_CLOCK);
         self.step(tick, |step| {
+            let number = step.at.timeouts;
+            step.at.timeouts += 1;
             step.event.0 = Value::text("after");
             step.take(std::slice::from_ref(&step.state()?.after[number].1))
                 .map(drop)
         })
+    }
+
+    fn skip_time(&mut self) {
+        if let Some(at) = &mut self.position {
+            at.timeouts += 1;
+        }
     }
 
     fn set_back(&mut self, by: i64) {

@@ -59,10 +59,13 @@ trait Behavior: Send {
         None
     }
 
-    /// The deadline has come. It must be moved or removed, also if the tick fails.
+    /// The deadline has come. It must be moved or removed, here or by `skip_time`.
     fn on_time(&mut self, _tick: &mut Tick) -> Outcome {
         Ok(())
     }
+
+    /// `on_time` has failed, and is not repeated.
+    fn skip_time(&mut self) {}
 
     /// Move the times of a loaded state back, because the clock that they come from was `by` ns ahead.
     fn set_back(&mut self, _by: i64) {}

@@ -13,7 +13,7 @@ use std::num::NonZeroUsize;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Config;
 
-use super::failed::{Failed, Waiting, rewired};
+use super::failed::{DRAIN, Failed, START, TIMER, Waiting, rewired};
 use super::input::Input;
 use super::tick::{Output, Results};
 use super::{Behavior, Outcome, Tick};
@@ -160,7 +160,22 @@ impl Runner {
         outcome
     }
 
-    /// Run the tick of some events. If it fails, announce it, and keep it as the first one that waits.
+    /// Call the method of the behavior that a tick is for.
+    fn run(&mut self, port: usize, item: Item, events: &[Value], out: &mut Out) -> Outcome {
+        if port < START {
+            let item = item.with(self.open(port, events)?);
+            return self.tick(port, item, out, |behavior, tick| behavior.run(tick));
+        }
+        self.tick(0, item, out, |behavior, tick| match port {
+            START => behavior.start(tick),
+            DRAIN => behavior.drain(tick),
+            // A replacement may have another deadline than the template whose tick it repeats.
+            _ if behavior.deadline().is_some_and(|due| due <= tick.now) => behavior.on_time(tick),
+            _ => Ok(()),
+        })
+    }
+
+    /// Run a tick. If it fails, announce it, and keep it as the first one that waits.
     fn attempt(&mut self, waiting: Waiting, out: &mut Out) -> bool {
         let Waiting {
             port,
@@ -174,11 +189,7 @@ impl Runner {
             event => std::slice::from_ref(event),
         };
         let kept = self.settings.queue.map(|_| item.clone().made());
-        let outcome = self.open(port, events).and_then(|value| {
-            self.tick(port, item.with(value), out, |behavior, tick| {
-                behavior.run(tick)
-            })
-        });
+        let outcome = self.run(port, item, events, out);
         let Err(why) = outcome else {
             return true;
         };
@@ -197,6 +208,9 @@ impl Runner {
                 .with(Value::List(said.collect())),
         );
         let Some(item) = kept.map(|item| item.with(given)) else {
+            if port == TIMER {
+                self.behavior.skip_time();
+            }
             return true;
         };
         let waiting = Waiting {
@@ -258,7 +272,12 @@ impl Runner {
             Verdict::Return if self.failed.pause.is_some() => {}
             Verdict::Retry(_) | Verdict::Return => self.catch_up(now, out),
             Verdict::Done | Verdict::Dead => {
-                let letter = self.next_waiting(out).filter(|_| verdict == Verdict::Dead);
+                if first.port == TIMER {
+                    self.behavior.skip_time();
+                }
+                // A tick without events cannot be repeated once the template has gone on.
+                let keeps = verdict == Verdict::Dead && first.port < START;
+                let letter = self.next_waiting(out).filter(|_| keeps);
                 self.dead.extend(letter.map(|tick| (tick.port, tick.item)));
                 self.catch_up(now, out);
             }
@@ -274,16 +293,12 @@ impl Runner {
             .collect()
     }
 
-    /// Run a tick that no event has caused.
-    fn tick_alone(
-        &mut self,
-        out: &mut Out,
-        run: impl FnOnce(&mut dyn Behavior, &mut Tick) -> Outcome,
-    ) {
-        let mut item = Item::default();
-        (item.ingest, item.time) = (self.now, out.wall(self.now));
-        if let Err(why) = self.tick(0, item, out, run) {
-            out.fail(why);
+    /// Run a tick that no event has caused, unless the same one waits.
+    fn tick_alone(&mut self, cause: usize, out: &mut Out) {
+        if self.failed.ticks.iter().all(|tick| tick.port != cause) {
+            let mut item = Item::default();
+            (item.ingest, item.time) = (self.now, out.wall(self.now));
+            self.take(cause, item, 0, out);
         }
     }
 
@@ -384,7 +399,7 @@ impl Operator for Runner {
     }
 
     fn on_drain(&mut self, out: &mut Out) {
-        self.tick_alone(out, |behavior, tick| behavior.drain(tick));
+        self.tick_alone(DRAIN, out);
     }
 
     fn busy(&self) -> bool {
@@ -410,13 +425,13 @@ impl Operator for Runner {
     fn on_time(&mut self, now: i64, out: &mut Out) {
         self.now = self.now.max(now);
         if self.woken.take().is_some() {
-            self.tick_alone(out, |behavior, tick| behavior.start(tick));
+            self.tick_alone(START, out);
         }
         if self.failed.pause.is_some_and(|(at, _)| at <= now) {
             self.catch_up(now, out);
         }
         if self.timer().is_some_and(|due| due <= now) {
-            self.tick_alone(out, |behavior, tick| behavior.on_time(tick));
+            self.tick_alone(TIMER, out);
         }
     }
 

@@ -72,8 +72,9 @@ class TemplateSupervisor:
             self._graph, self.number, "skip" if policy == DeadLetter(0) else verdict, round(pause * 1e9), why
         )
         inputs = tuple(event.id for event in events)
+        tick = inputs[last] if inputs else ""
         report = NetworkEvent(
-            kind="failed", actor=self._name, tick=inputs[last], attempt=attempt, error=why, inputs=inputs
+            kind="failed", actor=self._name, tick=tick, attempt=attempt, error=why, inputs=inputs
         )
         self._reports.add(report)
         if kind is not None:
