@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from meshfold.core import (
     Graph,
     ManualClock,
     Schema,
+    SchemaMismatch,
     WiringError,
     route,
 )
@@ -24,8 +27,11 @@ from meshfold.core.actors import (
     In,
     Network,
     Out,
+    Sender,
     Tick,
     actor,
+    by_key,
+    template,
 )
 from meshfold.core.actors.actor import Run
 from meshfold.core.stores import Keyspace
@@ -36,6 +42,7 @@ from sample_actors import (
     Total,
     double,
     feed,
+    kinds,
     reported,
     results,
     unexplained,
@@ -330,3 +337,153 @@ def test_publishing_on_an_input_that_is_starting_is_an_error_and_no_deadlock(net
     net.add("it", Early, run=run)
     with pytest.raises(WiringError, match="another thread"):
         net.start()
+
+
+class Wide(Total):
+    spare = In(int)
+
+
+@pytest.mark.parametrize("run", ["inline", "thread"])
+@pytest.mark.parametrize("renames", [False, True])
+@pytest.mark.parametrize("fails", [False, True])
+def test_r30_an_actor_with_other_addresses_starts_before_connections_change(
+    graph: Graph, net: Network, run: Run, renames: bool, fails: bool
+) -> None:
+    class Late(Total):
+        def start(self, tick: Tick[Any]) -> None:
+            graph.publish(first, 1)
+            if fails:
+                raise OSError("in use")
+
+    net.add("it", double)
+    net.add("total", Total if renames else Wide, run=run if renames or fails else "inline")
+    net.connect("it.out", "total.value")
+    first = net.route("it.value")
+    net.start()
+    with pytest.raises(OSError, match="in use") if fails else nullcontext(), net.edit():
+        net.disconnect("it.out", "total.value")
+        net.add("added", Total, run="thread")
+        net.connect("it.out", "added.value")
+        net.replace("total", Late, run=run)
+        if renames:
+            net.rename("total", "sum")
+    name = "sum" if renames and not fails else "total"
+    found = results(graph, net, f"{name}.out")
+    feed(net, 10, port=f"{name}.value")
+    assert net.drain()
+    assert (found[-1], kinds(net)) == (12, [])
+
+
+def test_r30_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network) -> None:
+    class Late(Total):
+        def start(self, tick: Tick[Any]) -> None:
+            tick.state.total += 100
+            graph.publish(first, 1)
+
+    net.add("it", Wide)
+    first, found = net.route("it.value"), results(graph, net, "it.out")
+    net.start()
+    with pytest.raises(WiringError, match="state has changed"):
+        net.replace("it", Late)
+    feed(net, 1)
+    assert found == [1, 2]
+
+
+@pytest.mark.parametrize("run", ["inline", "thread", "loop"])
+def test_r30_what_an_added_source_sends_waits_for_the_end_of_the_edit(
+    graph: Graph, net: Network, run: Run
+) -> None:
+    senders, stops = list[Sender[int]](), list[None]()
+
+    class Source(Actor):
+        out = Out(int)
+
+        def start(self, tick: Tick[None]) -> None:
+            senders.append(sender := tick.sender(self.out))
+            for number in range(min(sender.credit(), 2000)):
+                sender.try_send(number)
+
+        def stop(self) -> None:
+            stops.append(None)
+
+    def insert(other: type[Actor]) -> None:
+        with net.edit():
+            net.add("source", Source, run=run)
+            net.connect("source.out", "it.value")
+            net.add("other", other)
+
+    net.add("it", double)
+    found = results(graph, net, "it.out")
+    net.start()
+    with pytest.raises(OSError, match="in use"):
+        insert(Broken)
+    with pytest.raises(WiringError, match="has stopped"):
+        senders[0].send(0)
+    insert(Total)
+    senders[1].send(1024)
+    assert net.drain()
+    assert (found, stops) == ([2 * number for number in range(1025)], [None])
+
+
+@pytest.mark.parametrize("running", [False, True])
+def test_r02_a_failed_start_leaves_no_routes_and_no_schemas(
+    graph: Graph, net: Network, running: bool
+) -> None:
+    @actor
+    def shout(value: str) -> str:
+        return value.upper()
+
+    def start(first: Any) -> None:
+        with net.edit():
+            if net.actors():
+                net.remove("it")
+            else:
+                net.add("next", template("pass"))
+            net.add("it", first)
+            net.connect("it.out", "next.in")
+        net.start()
+
+    if running:
+        net.start()
+    before = graph.routes()
+    with pytest.raises(OSError, match="in use"):
+        start(Broken)
+    assert graph.routes() == before
+    start(shout)
+    found = results(graph, net, "next.out")
+    feed(net, "a")
+    assert found == ["A"]
+    assert net.route("it.out") in graph.routes()
+    with pytest.raises(SchemaMismatch):
+        graph.publish(route("desk", "it", "value", schema=Schema.int()), 1)
+
+
+@pytest.mark.parametrize("wrong", [3, b"it", ["it"]])
+def test_r02_a_name_or_option_of_another_type_is_a_wiring_error(
+    graph: Graph, net: Network, wrong: Any
+) -> None:
+    net.add("it", Scale)
+    net.add("next", Scale)
+    spec = net.describe()
+    calls: list[Callable[[Any], object]] = [
+        *(net.remove, net.route, net.redrive, net.resume, template, by_key, Network.load),
+        partial(Network, graph),
+        partial(net.add, actor=double),
+        partial(net.replace, actor=double),
+        partial(net.rename, "it"),
+        partial(net.connect, "it.out"),
+        partial(net.expose, port="it.out"),
+        partial(net.parameter, "factor"),
+        partial(net.group, actors=["it"]),
+        partial(net.note, "it"),
+        partial(net.publish, value=1),
+        lambda given: Network(graph, "other", store=given),
+        lambda given: Network(graph, "other", effects=given),
+        lambda given: net.connect("it.out", "next.value", flow=given),
+        lambda given: net.add("other", double, on=given),
+        lambda given: net.add("other", double, config=given),
+    ]
+    for call in calls:
+        with pytest.raises(WiringError):
+            call(wrong)
+    assert net.describe() == spec

@@ -1,6 +1,6 @@
 //! The base class of `Graph`: the engine behind a lock.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -34,6 +34,8 @@ pub(crate) struct State {
     pub(crate) engine: Engine,
     /// The routes, by their index in the engine.
     pub(crate) routes: Vec<Arc<Py<RouteBase>>>,
+    /// The indices of routes that were forgotten. The next route with the same address takes the place.
+    pub(crate) forgotten: BTreeSet<usize>,
     /// The thread that runs the turn, as numbered by `me`. 0 if no turn is running.
     pub(crate) owner: u64,
     /// Whether the owner is in `between_turns`.
@@ -241,6 +243,7 @@ impl GraphBase {
             state: Mutex::new(State {
                 engine: Engine::new(producer, incarnation),
                 routes: Vec::new(),
+                forgotten: BTreeSet::new(),
                 owner: 0,
                 paused: false,
                 callbacks: IdMap::default(),

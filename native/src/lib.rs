@@ -128,6 +128,8 @@ mod _native {
     #[pymodule_export]
     use crate::values::plain_scalar;
     #[pymodule_export]
+    use crate::versions::forget_routes;
+    #[pymodule_export]
     use crate::writes::{
         checkpoint_rows, end_route, frozen, live_until, lives, own, publish_owned,
         publish_reference,

@@ -125,7 +125,9 @@ pub(crate) fn known_routes(graph: &GraphBase, py: Python<'_>) -> Vec<Py<RouteBas
     state
         .routes
         .iter()
-        .map(|route| route.clone_ref(py))
+        .enumerate()
+        .filter(|(index, _)| !state.forgotten.contains(index))
+        .map(|(_, route)| route.clone_ref(py))
         .collect()
 }
 

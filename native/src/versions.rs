@@ -4,15 +4,15 @@
 //! when they are published. A newer schema that accepts the current one replaces it, as long as nothing reads or writes
 //! the route. All other schemas are refused.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard};
 
 use meshfold_core::payload::Payload;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::errors::error;
-use crate::graph::{GraphBase, NUMBERS};
+use crate::graph::{GraphBase, NUMBERS, State};
 use crate::mailbox::lane_of;
 use crate::route::RouteBase;
 
@@ -142,9 +142,32 @@ impl GraphBase {
             state.routes.push(route);
             return (index, None);
         }
+        if state.forgotten.remove(&index) && state.engine.unused(index) {
+            state.engine.set_codec(index, route.get().codec);
+            self.replace_route(state, index, route);
+            return (index, None);
+        }
         let known = state.routes[index].clone_ref(py);
         drop(state);
         (index, Some(known).filter(|known| !known.is(route)))
+    }
+
+    fn replace_route(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        index: usize,
+        route: &Bound<'_, RouteBase>,
+    ) {
+        let route = Arc::new(route.clone().unbind());
+        let old = std::mem::replace(&mut state.routes[index], route.clone());
+        drop(state);
+        drop((old, self.held.route(index, &route)));
+    }
+
+    /// Routes cache their place together with the number of the graph. A new number makes them look it up again.
+    fn renumber(&self) {
+        let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+        self.number.store(number, Ordering::Release);
     }
 
     /// Switch an address from an older schema to that of `route`, and convert all retained events.
@@ -175,20 +198,26 @@ impl GraphBase {
                 .engine
                 .adopt(index, route.get().codec, &held, payloads)
             {
-                let route = Arc::new(route.clone().unbind());
-                let old = std::mem::replace(&mut state.routes[index], route.clone());
-                drop(state);
-                drop((old, self.held.route(index, &route)));
-                // Routes cache their place together with this number. A new number makes the older routes look it up
-                // again.
-                let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-                self.number.store(number, Ordering::Release);
+                self.replace_route(state, index, route);
+                self.renumber();
                 return Ok(());
             }
         }
         let why = "cannot replace it while others publish on the route";
         Err(refused(py, route.get(), ours, there, why)?)
     }
+}
+
+/// Forget routes and their schemas, except those that have had an event or have something attached.
+#[pyfunction]
+pub(crate) fn forget_routes(graph: &GraphBase, routes: Vec<Bound<'_, RouteBase>>) {
+    let tags: Vec<_> = routes.into_iter().map(|route| route.get().tag).collect();
+    let State {
+        engine, forgotten, ..
+    } = &mut *graph.state();
+    let known = tags.into_iter().filter_map(|tag| engine.index(tag));
+    forgotten.extend(known.filter(|index| engine.unused(*index)));
+    graph.renumber();
 }
 
 fn refused(

@@ -23,6 +23,21 @@ impl Engine {
         r.edges.is_empty() && r.tracks.is_empty() && !written
     }
 
+    /// Whether the route has never had an event, and nothing is attached to it.
+    pub fn unused(&self, route: usize) -> bool {
+        let r = &self.routes[route];
+        r.next_seq == 1
+            && r.owners == 0
+            && r.edges.is_empty()
+            && r.writers.is_empty()
+            && r.tracks.is_empty()
+    }
+
+    /// Set the codec of a route that is `unused`.
+    pub fn set_codec(&mut self, route: usize, codec: Codec) {
+        self.routes[route].codec = codec;
+    }
+
     /// Return the events that the route retains or that wait for their turn, oldest first.
     pub fn kept(&self, route: usize) -> Vec<Arc<Event>> {
         let waiting = self.input.iter().filter(|(at, _)| *at == route);

@@ -72,7 +72,10 @@ fn run(
     fields.results = take(&mut spare.results);
     drop(fields);
     let raised = match call(py, &step.get().run, slice::from_ref(tick.as_any())) {
-        Err(error) if !error.is_instance_of::<PyException>(py) => return Err(error),
+        Err(error) if !error.is_instance_of::<PyException>(py) => {
+            tick.try_borrow_mut()?.over = true;
+            return Err(error);
+        }
         result => result.err(),
     };
     let reusable = raised.is_none() && is_unshared(&tick);

@@ -5,10 +5,12 @@
 #![allow(unsafe_code, reason = "the arguments come as a C array")]
 
 use std::ffi::CStr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr::null_mut;
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::ffi::{self, PyObject};
+use pyo3::panic::PanicException;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
@@ -53,7 +55,7 @@ unsafe extern "C" fn done(
         let tick = Borrowed::from_ptr(py, tick).cast_unchecked::<TickBase>();
         let names =
             Borrowed::from_ptr_or_opt(py, names).map(|names| names.cast_unchecked::<PyTuple>());
-        let result = match names {
+        let call = || match names {
             _ if positional != 0 => {
                 Err(PyTypeError::new_err("done() takes only keyword arguments"))
             }
@@ -63,7 +65,9 @@ unsafe extern "C" fn done(
                 TickBase::done(&tick, names.iter_borrowed().enumerate().map(output))
             }
         };
-        match result {
+        // A panic that leaves a C function would abort the process.
+        let result = catch_unwind(AssertUnwindSafe(call));
+        match result.unwrap_or_else(|_| Err(PanicException::new_err("Tick.done has panicked"))) {
             Ok(()) => py.None().into_ptr(),
             Err(error) => {
                 error.restore(py);

@@ -18,6 +18,9 @@ use crate::graph::{GraphBase, State, locked};
 use crate::held::show;
 use crate::route::RouteBase;
 
+/// How many values an actor may send before it is installed.
+const EARLY_MAX: usize = 1024;
+
 /// A port as the actor has declared it, with its route.
 pub(super) struct Port {
     declared: Py<PyAny>,
@@ -57,7 +60,10 @@ fn find(ports: &[Port], port: &Bound<'_, PyAny>) -> Option<usize> {
 pub(crate) struct StepBase {
     /// None in a worker process.
     graph: Option<Py<GraphBase>>,
+    /// 0 until the operator is installed.
     node: AtomicU32,
+    /// The values that were sent before that.
+    early: Mutex<Vec<Emit>>,
     tick_class: Py<PyAny>,
     /// The method that gets the ticks that run in the turn of their events.
     pub(super) run: Py<PyAny>,
@@ -154,6 +160,13 @@ impl StepBase {
         })
     }
 
+    fn send_credit(&self, engine: &mut Engine, lease: u64, output: usize) -> Option<usize> {
+        match self.number() {
+            0 => Some(EARLY_MAX - locked(&self.early).len()),
+            id => engine.send_credit(id, lease, output),
+        }
+    }
+
     /// Change the actor's part of the engine, and run what follows from it.
     fn change<T>(
         &self,
@@ -206,6 +219,7 @@ impl StepBase {
         Self {
             graph,
             node: AtomicU32::new(0),
+            early: Mutex::default(),
             tick_class,
             run,
             inputs: inputs.into_iter().map(port).collect(),
@@ -281,6 +295,23 @@ impl StepBase {
         self.complete(tick.py(), lease, &mut results, memory, timer)
     }
 
+    /// Commit leased ticks in their order, with one lock and one wake-up of their readers.
+    fn commit_all(&self, py: Python<'_>, ticks: Vec<PyRefMut<'_, TickBase>>) -> PyResult<()> {
+        let mut parts: Vec<_> = ticks
+            .into_iter()
+            .map(|mut tick| (tick.lease, take(&mut tick.results), tick.memory.take()))
+            .collect();
+        self.change(py, |engine, id, _| {
+            for (lease, results, memory) in &mut parts {
+                if engine.complete(id, *lease, results, false)
+                    && let Some(memory) = memory
+                {
+                    std::mem::swap(memory, &mut locked(&self.memory));
+                }
+            }
+        })
+    }
+
     /// End the lease of a tick without its results. The verdict is `skip`, `dead` (with a letter to send), `retry`
     /// (after `pause` ns), `stop` or `return`.
     #[pyo3(signature = (tick, verdict, pause = 0, letter = None))]
@@ -332,12 +363,20 @@ impl StepBase {
     fn offer(&self, tick: &Bound<'_, TickBase>, result: ResultRow<'_>) -> PyResult<Option<bool>> {
         let (lease, result) = (tick.borrow().lease, result_of(result));
         self.change(tick.py(), |engine, id, _| {
-            let fits = engine.send_credit(id, lease, result.output)? > 0;
-            if fits {
+            let fits = self.send_credit(engine, lease, result.output)? > 0;
+            if fits && id == 0 {
+                locked(&self.early).push(result);
+            } else if fits {
                 engine.send(id, lease, result);
             }
             Some(fits)
         })
+    }
+
+    /// Queue the values that were sent before the operator was installed. Call it before the next turn.
+    fn send_early(&self, py: Python<'_>) -> PyResult<()> {
+        let mut results = take(&mut *locked(&self.early));
+        self.complete(py, 0, &mut results, None, None).map(drop)
     }
 
     /// Return the credit of an output. Wait at most `timeout` seconds while it is 0. None: see `offer`.
@@ -347,10 +386,10 @@ impl StepBase {
         output: usize,
         timeout: f64,
     ) -> PyResult<Option<usize>> {
-        let (id, lease, mut credit) = (self.number(), tick.borrow().lease, None);
+        let (lease, mut credit) = (tick.borrow().lease, None);
         self.graph()?
             .wait_until(tick.py(), Some(timeout), |state| {
-                credit = state.engine.send_credit(id, lease, output);
+                credit = self.send_credit(&mut state.engine, lease, output);
                 credit != Some(0)
             })?;
         Ok(credit)

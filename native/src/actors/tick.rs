@@ -45,7 +45,8 @@ fn complaint(step: &Bound<'_, StepBase>, method: &str, about: &Bound<'_, PyAny>)
         .map_or_else(|error| error, PyErr::from_value)
 }
 
-/// Whether nothing else refers to a tick, so that its object can be used for another one.
+/// Whether nothing else refers to a tick, so that its object can be used for another one. Ticks cannot have weak
+/// references, and the module needs the interpreter lock, so the count is exact.
 #[allow(unsafe_code, reason = "there is no safe way to read the count")]
 pub(super) fn is_unshared(tick: &Bound<'_, TickBase>) -> bool {
     // SAFETY: `tick` keeps the object alive, and proves that this thread holds the interpreter lock.
@@ -120,6 +121,20 @@ impl TickBase {
         Ok((step, limits))
     }
 
+    /// Borrow the tick to add results. It may have ended while Python code encoded them, also in another thread.
+    #[inline]
+    fn still_open<'py>(
+        slf: &Bound<'py, Self>,
+        step: &Bound<'py, StepBase>,
+    ) -> PyResult<PyRefMut<'py, Self>> {
+        let this = slf.try_borrow_mut()?;
+        if this.over {
+            drop(this);
+            return Err(complaint(step, "ended", slf));
+        }
+        Ok(this)
+    }
+
     /// Emit all values, given as (output, value), and end the tick. On an error, nothing has changed.
     pub(super) fn done<'a, 'py: 'a>(
         slf: &Bound<'py, Self>,
@@ -133,7 +148,7 @@ impl TickBase {
                 earlier.push(result);
             }
         }
-        let mut this = slf.try_borrow_mut()?;
+        let mut this = Self::still_open(slf, &step)?;
         for result in earlier {
             this.keep(step.get(), result);
         }
@@ -267,7 +282,7 @@ impl TickBase {
         let (step, limits) = Self::open(slf)?;
         let mut result = limits.encode(&step, port, value)?;
         result.key = key.map(Arc::from);
-        slf.borrow_mut().keep(step.get(), result);
+        Self::still_open(slf, &step)?.keep(step.get(), result);
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, Unpa
 from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, NativeActor, Run
 from meshfold.core.actors.design.design import Design, Use
 from meshfold.core.actors.design.review import warnings
-from meshfold.core.actors.names import unknown
+from meshfold.core.actors.names import check_type, unknown
 from meshfold.core.actors.policy import Policy
 from meshfold.core.actors.ports import In, schema_of
 from meshfold.core.actors.runtime.runtime import TIMEOUT_S, Runtime
@@ -94,7 +94,7 @@ class Network(Closing):
         runs when its inputs are on disk, and its results are sent when they are on disk together with its state
     :param effects: the files and hosts that templates may use. None: none
     :param placement: decides which actors run here. None: all
-    :raises WiringError: if the name is empty, too long or contains `/`
+    :raises WiringError: if the name is empty, too long or contains `/`, or an argument has another type
     """
 
     def __init__(
@@ -106,6 +106,7 @@ class Network(Closing):
         effects: Effects | None = None,
         placement: Placement | None = None,
     ) -> None:
+        _check_arguments(graph, name, store, effects)
         if "/" in name:
             raise WiringError(
                 f"a network cannot have the name {name!r}", fix="use a name without '/'", item="name"
@@ -392,7 +393,12 @@ class Network(Closing):
         self._runtime.require_outside()
         with self._lock:
             if not self._runtime.running:
-                self._runtime.run(self._committed.topology)
+                fixed = [*self._committed.topology.routes]
+                try:
+                    self._runtime.run(self._committed.topology)
+                except Exception:
+                    self._committed.forget_routes(fixed)
+                    raise
 
     def publish(self, port: str, value: Any) -> None:
         """Publish a value on an input. While the network is stopped, the value is kept. Each input gets its values in order.
@@ -407,7 +413,7 @@ class Network(Closing):
         :raises WiringError: if there is no such input, it runs on another node, or an actor calls this while the input starts
         :raises QueueFull: if 1,048,576 values are kept
         """
-        slot = self._slots.get(port) or self._slot(port)
+        slot = (self._slots.get(port) if type(port) is str else None) or self._slot(port)
         if slot is None:
             if self._runtime.changer is not None:
                 self._runtime.require_outside()
@@ -634,6 +640,9 @@ class Network(Closing):
             if option not in ActorOptions.__annotations__:
                 raise unknown("option", option, ActorOptions.__annotations__)
         given = {key: value for key, value in options.items() if value is not None}
+        for option, kind in (("config", Mapping), ("types", Mapping), ("on", str), ("use", str)):
+            if option in given:
+                check_type(option, given[option], kind)
         if isinstance(actor, NetworkTemplate):
             given.setdefault("use", actor.use)
             given["config"] = {**actor.config, **given.get("config", {})}
@@ -654,3 +663,16 @@ class Network(Closing):
             )
         spec = ActorSpec(**given, types={port: schema.descriptor() for port, schema in types.items()})
         return Use(actor._design.copy() if isinstance(actor, Network) else actor, spec, types)
+
+
+def _check_arguments(graph: object, name: object, store: object, effects: object) -> None:
+    check_type("the graph of a network", graph, Graph)
+    check_type("the name of a network", name)
+    if effects is not None:
+        from meshfold.core.actors.effects import Effects
+
+        check_type("effects", effects, Effects)
+    if store is not None:
+        from meshfold.core.stores.keyspace import Keyspace
+
+        check_type("store", store, Keyspace)

@@ -6,6 +6,7 @@ import functools
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeAlias, TypeVar
 
+from meshfold.core.actors.names import check_type
 from meshfold.core.actors.streams.frames import FRAMES
 from meshfold.core.actors.streams.reader import ByteStream
 from meshfold.core.errors import WiringError
@@ -135,7 +136,9 @@ def by_key(key: Expr) -> ByKey:
     ...     order, offer = In(dict[str, str]), In(dict[str, str])
 
     :param key: an expression for the key of a value
+    :raises WiringError: if it is not an expression
     """
+    check_type("the key of by_key", key, Expr)
     return ByKey(key)
 
 

@@ -185,7 +185,8 @@ class Tick(TickBase, Generic[S]):
     def sender(self, port: Out[T] | str) -> Sender[T]:
         """Return an object that sends on an output after this tick, from any thread, until the actor stops.
 
-        It is for sources that have a thread or a callback of their own. Ask for it in `start`.
+        It is for sources that have a thread or a callback of their own. Ask for it in `start`. That method itself should
+        use `emit`, because no credit comes back until it has returned.
 
         :raises WiringError: if there is no such output, or the actor has no `start` or runs in a process
         """

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from meshfold.core.actors.actor import Blueprint
 from meshfold.core.actors.catalog.entry import Entry, Parameter, TemplateInfo
-from meshfold.core.actors.names import unknown
+from meshfold.core.actors.names import check_type, unknown
 
 __all__ = ("Parameter", "TemplateInfo", "template", "templates")
 
@@ -32,6 +32,7 @@ def template(name: str, /, **parameters: Any) -> Blueprint:
     :param parameters: plain data, expressions and paths. `Network.add` checks their values
     :raises WiringError: if there is no such template or parameter, or a value is not plain data
     """
+    check_type("the name of a template", name)
     for group in _GROUPS:
         if name in _entries(group):
             return _entries(group)[name].blueprint(parameters)

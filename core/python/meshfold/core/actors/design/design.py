@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core.actors.design.member import Member, another, make_member, settings_of
 from meshfold.core.actors.design.topology import Topology
-from meshfold.core.actors.names import check_name, unknown
+from meshfold.core.actors.names import check_name, check_type, unknown
 from meshfold.core.actors.ports import In, Out, Var
 from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
 from meshfold.core.errors import QueueFull, WiringError
+from meshfold.core.model.policy import FlowPolicy
 from msgspec import structs
 
 if TYPE_CHECKING:
@@ -91,6 +92,9 @@ class Design:
 
     def connect(self, connection: ConnectionSpec) -> None:
         """Add a connection."""
+        check_type("durable", connection.durable, bool)
+        if connection.flow is not None:
+            check_type("flow", connection.flow, FlowPolicy)
         if connection.durable and connection.flow is not None:
             raise WiringError(
                 "a durable connection has no flow policy", fix="leave out flow=", item=connection.sink
@@ -134,6 +138,7 @@ class Design:
 
     def group(self, name: str, actors: tuple[str, ...]) -> None:
         """Set the actors of a group."""
+        check_type("the name of a group", name)
         for actor in actors:
             self.use_of(actor)
         self._groups[name] = actors
@@ -142,6 +147,8 @@ class Design:
 
     def note(self, about: str, text: str) -> None:
         """Set the note about an actor, a group or the network."""
+        check_type("the name of an actor", about)
+        check_type("a note", text)
         if about and about not in self._groups:
             self.use_of(about)
         self._notes[about] = text
@@ -152,6 +159,7 @@ class Design:
 
     def use_of(self, name: str) -> Use:
         """Return how an actor was added."""
+        check_type("the name of an actor", name)
         if name not in self._actors:
             raise unknown("actor", name, self._actors)
         return self._actors[name][0]
@@ -188,6 +196,11 @@ class Design:
         self._actors[name] = (use, made)
         self._rebuild()
         self._check_settings(setting for settings in self._parameters.values() for setting in settings)
+
+    def forget_routes(self, keep: Iterable[str]) -> None:
+        """Let generic ports choose their schemas again, except these."""
+        self.topology.routes = {port: self.topology.routes[port] for port in keep}
+        self._rebuild()
 
     def take_over(self, other: Design) -> None:
         """Claim the instances of this design, and free those that only the other one has."""
@@ -249,6 +262,7 @@ class Design:
 
     def _check_settings(self, settings: Iterable[str]) -> None:
         for setting in settings:
+            check_type("the name of a setting", setting)
             name, _, own = setting.partition(".")
             self.use_of(name)
             made = self._actors[name][1]

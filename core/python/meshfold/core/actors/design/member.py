@@ -73,6 +73,11 @@ class Member:
         """Whether its results follow its inputs at once, so that a cycle of such actors would never return."""
         return not self.actor.cuts_cycles if isinstance(self.actor, NativeActor) else self.run == "inline"
 
+    @property
+    def starts(self) -> bool:
+        """Whether it has a start that can fail."""
+        return self.run != "native" and (self.run != "inline" or self.actor.defines("start"))
+
     def renewed(self) -> Actor:
         """Return the instance for a restart: a new one, unless it was given or has ports of its own."""
         old = self.actor
@@ -97,7 +102,7 @@ def make_member(
     except WiringError as error:
         raise WiringError(f"{name}: {error.what}", fix=error.fix, **error.fields | {"item": name}) from None
     check_wait(actor.wait, name)
-    policies = chain(spec.on_failure or Skip())
+    policies = chain(Skip() if spec.on_failure is None else spec.on_failure)
     inputs = {own: port for own, port in ports.items() if isinstance(port, In)}
     outputs = {own: port for own, port in ports.items() if isinstance(port, Out)}
     if max(len(inputs), len(outputs)) > PORTS_MAX or any("." in own or own == DEAD_LETTERS for own in ports):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from meshfold.core.actors.design.generics import Generics
-from meshfold.core.actors.names import actor_of, unknown
+from meshfold.core.actors.names import actor_of, check_type, unknown
 from meshfold.core.actors.ports import In, Out
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import Route, route
@@ -59,6 +59,7 @@ class Topology:
 
         :raises WiringError: if there is no such port, or it is not of this kind
         """
+        check_type("the name of a port", port)
         full = self.aliases.get(port, port)
         name, _, own = full.rpartition(".")
         member = self.members.get(name)

@@ -39,9 +39,9 @@ def syntax_of(path: str | Path) -> Syntax:
 def read_file(path: str | Path) -> bytes:
     """Return the content of a file. Of a file that is too large, only enough is read for `parse` to refuse it."""
     try:
-        with open(path, "rb") as file:
+        with Path(path).open("rb") as file:
             return file.read(FILE_BYTES_MAX + 1)
-    except (OSError, ValueError) as error:
+    except (OSError, TypeError, ValueError) as error:
         raise WiringError(
             f"cannot read {path!s:.300}: {getattr(error, 'strerror', error)}", item=str(path)
         ) from None

@@ -32,6 +32,8 @@ __all__ = ("Host", "InstalledActor", "Saved")
 
 #: The form of the state of all actors that have a `Step`.
 _INBOX: Final = "inbox"
+#: A number that no operator has.
+_NO_OPERATOR: Final = 2**32 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +67,7 @@ class Saved:
 
 
 class InstalledActor(Closing):
-    """An actor as an operator. Make it between two turns, and then start and open its worker, if it has one.
-
-    :param saved: what it continues with
-    :raises WiringError: if it would close a cycle, or cannot take the events that wait; nothing was installed
-    """
+    """An actor as an operator. Install it, and then start and open its worker, if it has one. Or use `start_early`."""
 
     __slots__ = (
         "_began",
@@ -84,16 +82,50 @@ class InstalledActor(Closing):
         "worker",
     )
 
-    def __init__(self, host: Host, name: str, member: Member, wiring: Wiring, saved: Saved | None) -> None:
+    def __init__(self, host: Host, name: str, member: Member, wiring: Wiring) -> None:
         self._host, self.name, self.member, self.wiring = host, name, member, wiring
         self.step: LocalStep | None = None
         self.worker: Worker | None = None
         self._supervisor: TemplateSupervisor | None = None
         #: the state that it began with, and the one that this was made from
-        self._began = (
-            (member.memory,) * 2 if saved is None else (member.memory.taking(saved.memory), saved.memory)
-        )
+        self._began = (member.memory, member.memory)
+        self.number, self._form = _NO_OPERATOR, ""
         member.actor.wiring = wiring
+
+    def start_early(self, memory: Memory | None) -> None:
+        """Start the worker before the actor is installed. What it sends waits. Call `install` or `cancel` next.
+
+        :param memory: the state that it continues with
+        :raises Exception: what the method `start` of the actor raised
+        """
+        self._continue_with(memory)
+        self._make_step(queued=True)
+        if self.worker is not None:
+            self.worker.start()
+
+    def cancel(self) -> None:
+        """Stop an actor that has started early, and is not installed."""
+        if self.step is not None:
+            self.step.number = _NO_OPERATOR
+        self.close()
+
+    def _continue_with(self, memory: Memory | None) -> None:
+        if memory is None or memory is self._began[1]:
+            return
+        if self.worker is not None and self.worker.start_used_state():
+            raise self._cannot_continue("its state has changed while it started")
+        self._began = (self.member.memory.taking(memory), memory)
+        if self.step is not None:
+            self.step.memory = self._began[0]
+
+    def install(self, saved: Saved | None) -> None:
+        """Install the operator. Call it between two turns.
+
+        :param saved: what it continues with
+        :raises WiringError: if it would close a cycle, or cannot take the events that wait; nothing was installed
+        """
+        host, name, member = self._host, self.name, self.member
+        self._continue_with(None if saved is None else saved.memory)
         if isinstance(member.actor, NativeActor):
             native = member.actor.native()
             self._form = " ".join([member.spec.use, *(stage.kind for stage in native.stages)])
@@ -105,7 +137,8 @@ class InstalledActor(Closing):
             stage = Stage("foreign", {"way": "map"}, function=function)
             self.number, self._form = self._install_stages(Native([stage], *member.ports)), "function"
         else:
-            self.number, self._form = self._install_step(saved), _INBOX
+            step = self.step or self._make_step(queued=saved is not None and saved.queued)
+            self.number, self._form = self._install_step(step), _INBOX
         try:
             if saved is not None:
                 self._load(saved)
@@ -122,15 +155,13 @@ class InstalledActor(Closing):
         )
         return function_of(member.actor) if direct and maps and not (saved and saved.waiting) else None
 
-    def _install_step(self, saved: Saved | None) -> int:
-        """Make the step and, unless each tick can run in the turn of its events, the worker. Install them."""
-        host, member, routes = self._host, self.member, self.wiring.routes
+    def _make_step(self, *, queued: bool) -> LocalStep:
+        """Make the step and, unless each tick can run in the turn of its events, the worker."""
+        host, member = self._host, self.member
         kind = StreamStep if member.streams else LocalStep
         self.step = step = kind(host.graph, self.name, member.actor, member.ports, host.reports)
         if isinstance(step, StreamStep):
             step.streams = host.streams
-            opened = (own for own, port in member.inputs.items() if port.streams)
-            routes = {**routes, **{own: host.streams.opened(f"{self.name}.{own}") for own in opened}}
         step.memory, step.waits, step.concurrent = (
             self._began[0],
             member.run != "inline",
@@ -139,8 +170,15 @@ class InstalledActor(Closing):
         if host.changed is not None:
             step.stored, step.changed = True, host.changed
         plain = member.policies == [Skip()] and not any(map(member.actor.defines, HOOKS[1:]))
-        if step.waits or step.stored or not plain or (saved is not None and saved.queued):
+        if step.waits or step.stored or not plain or queued:
             step.queued, self.worker = True, _worker_class(member.run)(step, member)
+        return step
+
+    def _install_step(self, step: LocalStep) -> int:
+        host, member, routes = self._host, self.member, self.wiring.routes
+        if isinstance(step, StreamStep):
+            opened = (own for own, port in member.inputs.items() if port.streams)
+            routes = {**routes, **{own: host.streams.opened(f"{self.name}.{own}") for own in opened}}
         spec = describe_inbox(f"{host.network}/{self.name}", member, routes, step)
         function: Any = step
         hooks = (("failed", self._failed), ("state", Checkpointed(step)))
@@ -175,7 +213,10 @@ class InstalledActor(Closing):
                 return None
         except WiringError as error:
             why = error.what
-        raise WiringError(
+        raise self._cannot_continue(why)
+
+    def _cannot_continue(self, why: str) -> WiringError:
+        return WiringError(
             f"{self.name} cannot continue with what waits for it: {why}",
             fix="drain the network first, or remove the actor and add the new one",
             item=self.name,
@@ -190,17 +231,22 @@ class InstalledActor(Closing):
             )
         )
 
+    @property
+    def memory(self) -> Memory:
+        """The state that a successor continues with."""
+        # An edit that is undone must not lose the fields that only the earlier state has.
+        memory = self._began[0] if self.step is None else self.step.memory
+        return self._began[1] if memory is self._began[0] else memory
+
     def save(self) -> Saved:
         """Return the state and the events that wait. Call it between two turns."""
         graph = self._host.graph
         stages = save_operator(graph, self.number)
         if self.step is None:
-            return Saved(self._form, stages, self._began[1], waiting_in(graph, self.number), False)
-        gauges, memory = self.step.gauges(), self.step.memory
+            return Saved(self._form, stages, self.memory, waiting_in(graph, self.number), False)
+        gauges = self.step.gauges()
         aside = gauges["unsent"] + gauges["dead"]
-        # An edit that is undone must not lose the fields that only the earlier state has.
-        memory = self._began[1] if memory is self._began[0] else memory
-        return Saved(self._form, stages, memory, gauges["depth"] + aside, gauges["ticks"] + aside > 0)
+        return Saved(self._form, stages, self.memory, gauges["depth"] + aside, gauges["ticks"] + aside > 0)
 
     def stays(self, member: Member, wiring: Wiring) -> bool:
         """Return whether it can run on as it is after an edit."""
@@ -212,12 +258,11 @@ class InstalledActor(Closing):
 
     def hands_over_to(self, member: Member, wiring: Wiring) -> bool:
         """Return whether a replacement has a start that can fail, and can collect the events of this actor meanwhile."""
-        starts = member.run != "native" and (member.run != "inline" or member.actor.defines("start"))
         reads = all(
             own in member.inputs and wiring.routes[own] == self.wiring.routes[own]
             for own in self.member.inputs
         )
-        return starts and reads and member.key is self.member.key
+        return member.starts and reads and member.key is self.member.key
 
     def open(self) -> None:
         """Let the worker and the timers run."""
@@ -259,7 +304,7 @@ class InstalledActor(Closing):
         detach(self._host.graph, self.number)
 
     def close(self) -> None:
-        """End the worker now, because the graph is closed."""
+        """End the worker now."""
         if self.worker is not None:
             self.worker.halt()
             self.worker.join(time.monotonic())

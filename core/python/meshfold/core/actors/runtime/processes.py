@@ -9,6 +9,7 @@ import dataclasses
 import math
 import multiprocessing
 import pickle
+import select
 import time
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final
@@ -44,6 +45,10 @@ class _Child:
         #: the state that the process has
         self.memory = step.memory
         self._pipe, theirs = context.Pipe()
+        self._readable = select.poll()
+        self._readable.register(self._pipe, select.POLLIN)
+        #: a message that `has_result` has read
+        self._ahead: tuple[Any, ...] | None = None
         with theirs:
             given = (theirs, step.name, pickled, self.memory.save(step.name), step.concurrent)
             self._process = context.Process(target=serve, args=given, name=f"meshfold actor {step.name}")
@@ -54,6 +59,13 @@ class _Child:
         with contextlib.suppress(OSError):
             self._pipe.send([self._step.pack(tick) for tick in ticks])
 
+    def has_result(self) -> bool:
+        """Return whether the next tick has ended, so that `wait` returns at once."""
+        if self._ahead is None and self._readable.poll(0):
+            with contextlib.suppress(EOFError, OSError):
+                self._ahead = self._pipe.recv()
+        return self._ahead is not None and self._ahead[0] == "ended"
+
     def wait(self, tick: Tick[Any], seconds: float | None) -> Ending:
         """Answer the questions of the process until a tick has ended, and give the tick its results.
 
@@ -62,8 +74,13 @@ class _Child:
         """
         end = math.inf if seconds is None else time.monotonic() + seconds
         try:
-            while seconds is None or ((left := end - time.monotonic()) > 0 and self._pipe.poll(left)):
-                kind, *rest = self._pipe.recv()
+            while (
+                self._ahead
+                or seconds is None
+                or ((left := end - time.monotonic()) > 0 and self._pipe.poll(left))
+            ):
+                kind, *rest = self._ahead or self._pipe.recv()
+                self._ahead = None
                 if kind == "ended":
                     return self._take(tick, Ending(*rest[:3]), *rest[3:])
                 self._pipe.send(self._answer(tick, kind, rest, end))
@@ -195,12 +212,8 @@ class ProcessWorker(ThreadWorker):
         try:
             child = self._child(seat)
             child.give(rest)
-            for tick in rest.copy():
-                ending = child.wait(tick, self._member.spec.deadline)
-                if (failure := ending.failure) is not None:
-                    break
-                self._supervisor.settle(tick, ending)
-                del rest[0]
+            while rest and failure is None:
+                failure = self._settle_ended(child, rest)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
             failure, lost = reason_of(error), True
             if seat in self._children:
@@ -214,6 +227,26 @@ class ProcessWorker(ThreadWorker):
             self._step.reject(tick, "return")
         if lost:
             self._dismiss(seat)
+
+    def _settle_ended(self, child: _Child, rest: list[Tick[Any]]) -> str | None:
+        """Wait for the first tick, and settle it together with those behind it that have ended, too.
+
+        Settled ticks are removed from `rest`. If the next one has failed, return the reason.
+        """
+        count, done = 0, Ending()
+        try:
+            while (ending := child.wait(rest[count], self._member.spec.deadline)) == done:
+                count += 1
+                if count == len(rest) or not child.has_result():
+                    return None
+        finally:
+            self._step.commit_all(rest[:count])
+            self._step.changed()
+            del rest[:count]
+        if ending.failure is None:
+            self._supervisor.settle(rest[0], ending)
+            del rest[0]
+        return ending.failure
 
 
 def _pickled(actor: Actor, name: str) -> bytes:

@@ -1,12 +1,11 @@
 """Brings a graph to the state that a topology describes. Starting, editing and stopping are all the same change.
 
-1. Additional actors start, unconnected. The workers of actors that leave end their ticks.
-2. Replacements take over the events of their predecessors and start, but run no tick yet.
-3. Between two turns, the other operators and all connections are exchanged. No event is on its way then. Actors that have
-   new addresses start.
+1. Additional actors start, and are not installed yet. The workers of actors that leave end their ticks.
+2. Replacements start, but run no tick yet. Those that have the inputs of their predecessors take over their events first.
+3. Between two turns, the other operators and all connections are exchanged. No event is on its way then.
 4. Workers and timers run, and waiting events are delivered.
 
-If an actor cannot start, the change is made again in reverse.
+A network that does not run yet starts its actors after step 3. If an actor cannot start, the change is made again in reverse.
 """
 
 from __future__ import annotations
@@ -18,7 +17,15 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from meshfold._native import between_turns, drain_operator, in_turn, is_closed, wait_idle
+from meshfold._native import (
+    between_turns,
+    drain_operator,
+    forget_routes,
+    in_turn,
+    is_closed,
+    known_routes,
+    wait_idle,
+)
 from meshfold.core.actors.actor import NativeActor, Wiring
 from meshfold.core.actors.design.topology import Topology
 from meshfold.core.actors.names import actor_of
@@ -69,6 +76,8 @@ class Runtime:
         )
         self.backlog = Backlog(self._host)
         self.actors: dict[str, InstalledActor] = {}
+        #: the actors that an edit has started and not installed
+        self._early: dict[str, InstalledActor] = {}
         self._edges: dict[_Wire, Edge] = {}
         self.store = (
             None
@@ -109,8 +118,12 @@ class Runtime:
     def run(self, topology: Topology) -> None:
         """Start or change the network. If this raises, it runs as before, or has stopped if it cannot."""
         self.changer, self._broken = threading.get_ident(), False
+        before = known_routes(self._graph)
         try:
             self._run(topology)
+        except BaseException:
+            forget_routes(self._graph, [*{*topology.routes.values()}.difference(before)])
+            raise
         finally:
             self.changer = None
             if self._broken:
@@ -231,6 +244,15 @@ class Runtime:
 
         :param held: takes the lock of the store
         """
+        try:
+            return self._steps(topology, held, timeout, last)
+        finally:
+            while self._early:
+                self._early.popitem()[1].cancel()
+
+    def _steps(
+        self, topology: Topology, held: contextlib.ExitStack, timeout: float, last: bool
+    ) -> list[InstalledActor]:
         members, wired = self._here(topology), topology.wired()
         coming: dict[str, tuple[Member, Wiring]] = {}
         for name, member in members.items():
@@ -242,7 +264,7 @@ class Runtime:
                 coming[name] = (member, wiring)
         leaving = [actor for name, actor in self.actors.items() if name in coming or name not in members]
         added = [name for name in coming if members[name].key not in self.begun and name not in self.actors]
-        early = self._start_early(added, coming, held)
+        self._start_early(added, coming)
         wires, placement = _wires(topology, members), self._placement
         if placement is not None:
             placement.prepare(self._crossings(topology))
@@ -256,10 +278,12 @@ class Runtime:
         if self.store is not None:
             held.enter_context(self.store.lock)
         self.backlog.shut()
-        replaced = [
-            one.name for one in leaving if one.name in coming and one.hands_over_to(*coming[one.name])
-        ]
-        early += self._start_early(replaced, coming, held)
+        new = [*coming]
+        self._hand_over(
+            [one for one in leaving if one.name in coming and one.hands_over_to(*coming[one.name])], coming
+        )
+        self._start_early([name for name in coming if name not in self._early], coming)
+        late = [name for name in coming if name not in self._early]
         leaving = [actor for actor in leaving if self.actors[actor.name] is actor]
 
         def exchange() -> None:
@@ -269,30 +293,36 @@ class Runtime:
         between_turns(self._graph, exchange)
         if placement is not None and members:
             placement.restore(self._initial)
-        new = self._start(coming)
+        self._start(late)
         if placement is not None:
             placement.open()
-        return [*early, *new]
+        return [self.actors[name] for name in new]
 
-    def _start_early(
-        self, names: list[str], coming: dict[str, tuple[Member, Wiring]], held: contextlib.ExitStack
-    ) -> list[InstalledActor]:
-        """Take actors from `coming` and start them before any connection changes, so that a failure loses no event."""
+    def _start_early(self, names: list[str], coming: dict[str, tuple[Member, Wiring]]) -> None:
+        """Start actors before any connection changes, so that a failure loses no event."""
         if not names or not self.running:
-            return []
-        early = {name: coming.pop(name) for name in names}
-        before = [self.actors[name] for name in names if name in self.actors]
-        if self.store is not None:
-            held.enter_context(self.store.lock)
-        between_turns(self._graph, lambda: self._exchange(before, early, dict.fromkeys(self._edges), False))
-        return self._start(names)
+            return
+        memories = {key: saved.memory for key, (_, saved) in self._saved.items()}
+        memories |= {actor.member.key: actor.memory for actor in self.actors.values()}
+        for name in names:
+            member, wiring = coming[name]
+            if member.starts:
+                actor = self._early[name] = InstalledActor(self._host, name, member, wiring)
+                actor.start_early(memories.get(member.key))
 
-    def _start(self, names: Iterable[str]) -> list[InstalledActor]:
-        actors = [self.actors[name] for name in names]
-        for actor in actors:
-            if actor.worker is not None:
-                actor.worker.start()
-        return actors
+    def _hand_over(self, leaving: list[InstalledActor], coming: dict[str, tuple[Member, Wiring]]) -> None:
+        """Take the replacements of actors from `coming`, install them with the old connections, and start them."""
+        if leaving and self.running:
+            taken = {actor.name: coming.pop(actor.name) for actor in leaving}
+            between_turns(
+                self._graph, lambda: self._exchange(leaving, taken, dict.fromkeys(self._edges), False)
+            )
+            self._start(taken)
+
+    def _start(self, names: Iterable[str]) -> None:
+        for name in names:
+            if (worker := self.actors[name].worker) is not None:
+                worker.start()
 
     def _exchange(
         self,
@@ -323,9 +353,9 @@ class Runtime:
             gone[wire].close()
         try:
             for name, (member, wiring) in coming.items():
-                new[name] = InstalledActor(
-                    self._host, name, member, wiring, saved.pop(member.key, ("", None))[1]
-                )
+                actor = self._early.get(name) or InstalledActor(self._host, name, member, wiring)
+                actor.install(saved.pop(member.key, ("", None))[1])
+                new[name] = actor
             for wire in missing:
                 self._connect(wire)
         except BaseException:
@@ -342,6 +372,9 @@ class Runtime:
             self.actors.pop(actor.name).remove()
         self.actors.update(new)
         self._saved = saved
+        for name in new:
+            if name in self._early and (step := self._early.pop(name).step) is not None:
+                step.send_early()
 
     def _connect(self, wire: _Wire) -> None:
         link, source, sink = wire

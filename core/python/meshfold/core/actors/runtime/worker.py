@@ -47,6 +47,10 @@ class Worker:
         """
         self._begin_life()
 
+    def start_used_state(self) -> bool:
+        """Return whether `open` will commit a state that `start` has worked on."""
+        return any(tick._memory is not None for tick, _ in self._first)  # pyright: ignore[reportPrivateUsage] # it runs the tick
+
     def open(self) -> None:
         """Commit what `start` did, and run ticks from now on."""
         while self._first:
