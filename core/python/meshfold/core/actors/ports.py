@@ -34,6 +34,8 @@ P = TypeVar("P", bound="In[Any] | Out[Any]")
 PORTS_MAX: Final = 64
 #: How many events may wait at an input, unless it is declared with another capacity.
 CAPACITY_EVENTS: Final = 256
+#: The same for numbers. They need little memory, and their ticks are often so short that switching threads matters.
+_CAPACITY_NUMBERS: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,12 +74,15 @@ class In(Generic[T]):
     """An input of an actor. Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
 
     :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
-    :param capacity: how many events may wait here, for other inputs or for the actor. Then producers wait
+    :param capacity: how many events may wait here, for other inputs or for the actor. Then producers wait.
+        None: 1,024 for the types `float`, `int` and `bool`, and 256 for all others
     :raises SchemaMismatch: if the type is not supported
     :raises WiringError: if the capacity is below 1
     """
 
-    def __init__(self, of: type[T] | Schema[T] | Var, *, capacity: int = CAPACITY_EVENTS) -> None:
+    def __init__(self, of: type[T] | Schema[T] | Var, *, capacity: int | None = None) -> None:
+        if capacity is None:
+            capacity = _CAPACITY_NUMBERS if of in (float, int, bool) else CAPACITY_EVENTS
         if capacity < 1:
             raise WiringError(
                 f"an input cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
