@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from linking import RULES, arrivals, end, folder_of, pair, site
-from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
+from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
 from meshfold.mesh.lineage import unknown_event
@@ -51,7 +51,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
         oslo.node("edge") as edge,
-        end(oslo, bergen),
+        end(oslo, bergen) as sending,
         end(bergen, oslo) as receiving,
         bergen.node("edge") as reader,
         bergen.node("operator") as operator,
@@ -62,6 +62,11 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         await store(edge, shared, [SECRET])
         await eventually(lambda: events)
         assert await learned(operator, events[0].id) == {"latest", "replay", "flow", "why"}
+        # An end that is not blind sees metadata, and no payload.
+        assert await learned(receiving, events[0].id) == {"why"}
+        assert await learned(sending, events[0].id) == set()
+        with pytest.raises(KeyMissing):
+            sending.session.runtime.keyring.key_for("d", COUNTS.addr)
         bergen.grant("outsider", Capability(READING | Action.REPLAY_READ, COUNTS.address))
         async with bergen.node("outsider") as spy:
             assert await learned(spy, events[0].id) == set()

@@ -36,6 +36,30 @@ def broker(tmp_path: Path) -> Iterator[NatsBroker]:
     made.stop()
 
 
+async def test_reconnecting_goes_on_after_a_firewall_and_an_invalid_greeting(
+    broker: NatsBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, attempts, real = broker.client("c"), list[object](), asyncio.open_connection
+
+    async def open_connection(
+        *address: Any, **options: Any
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        attempts.append(address)
+        if len(attempts) == 1:
+            raise PermissionError
+        reader, writer = await real(*address, **options)
+        if len(attempts) == 2:
+            await reader.readline()
+            reader.feed_data(b'INFO {"connect_urls": 7}\r\n')
+        return reader, writer
+
+    await client.connect()
+    monkeypatch.setattr(asyncio, "open_connection", open_connection)
+    broker.restart()
+    await until(lambda: len(attempts) > 2 and client.connected)
+    await client.close()
+
+
 async def test_no_message_of_a_peer_ends_the_reader(broker: NatsBroker) -> None:
     victim, hostile = broker.client("victim"), broker.client("hostile")
     await victim.connect()
