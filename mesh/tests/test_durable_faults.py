@@ -223,6 +223,39 @@ async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_di
         assert values(seen) == list(range(1, shared.counters["offered"] + 1))
 
 
+async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.durable.sender.VERIFY_S", 2 * WAIT_S)
+    monkeypatch.setattr("meshfold.mesh.durable.writer.IDLE_S", 2 * WAIT_S)
+    async with mesh.node("hub") as hub:
+        own, log = route("hub", "line", "own", schema=Schema.int()), hub.session.durable.log
+        shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
+        monkeypatch.setattr(log, "declare", lambda *_: asyncio.Event().wait())
+        restart_server(mesh, lambda _: None)
+        await eventually(lambda: log.jetstream.reconnected_at)
+        log.jetstream.reconnected_at = hub.session.loop.time() - 2 * WAIT_S
+        await store(hub, shared, [1])
+
+
+@pytest.mark.slow
+async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_order(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owns = iter([True, False])
+    monkeypatch.setattr("meshfold.mesh.voter.store.ledger.Ledger._owns", lambda *_: next(owns, True))
+    monkeypatch.setattr("meshfold.mesh.voter.store.ledger.REGRANTED_NS", int(WAIT_S * 1e9))
+    async with mesh.node("hub"), mesh.node("operator") as operator:
+        owning = await grant(mesh, operator, "spare", Action.OWN)
+        async with mesh.node("spare") as spare:
+            shared = spare.share(COUNTS, contract="at_least_once")
+            for number in (1, 2, 3):
+                await store(spare, shared, [number])
+            await confirmed(shared)
+        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        assert values(await read_all(mesh)) == [1, 2, 3]
+
+
 async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,10 +76,15 @@ class JetStream:
         self._labels = itertools.count(1)
         #: how often the connection was lost; the server may have restarted each time
         self.outages = 0
+        #: when it came back, by the clock of the event loop; None while it is lost
+        self.reconnected_at: float | None = None
         runtime.transport.on_event(self._on_event)
 
     def _on_event(self, event: TransportEvent) -> None:
-        if event.kind == "disconnected":
+        if event.kind == "connected" and self.reconnected_at is None:
+            self.reconnected_at = self._runtime.loop.time()
+        elif event.kind == "disconnected":
+            self.reconnected_at = None
             self.outages += 1
             for reply in self._waiting:
                 self._answer(reply, None)

@@ -26,6 +26,7 @@ __all__ = ("Sender",)
 
 #: Seconds for which the voters are asked whether the stream is intact. After that, sending goes on without them.
 VERIFY_S: Final = 3.0
+VERIFY_S_MIN: Final = 0.3
 #: Seconds before the next attempt after a refusal.
 REFUSED_S: Final = 1.0
 #: A refill compares the entries from this long before the oldest row. With a clock that is further off, some are stored twice.
@@ -101,27 +102,35 @@ class Sender:
                 await asyncio.sleep(RETRY_S if passes else REFUSED_S)
             outbox.notify()
 
+    def _verify_s(self) -> float:
+        """After an outage the time counts from its end. A sender that was idle must not begin to wait when the election is over."""
+        since = self._log.jetstream.reconnected_at
+        if since is None or self._verified is None:
+            return VERIFY_S
+        return max(VERIFY_S_MIN, since + VERIFY_S - asyncio.get_running_loop().time())
+
     async def _verify(self) -> None:
         outbox, outages = self._outbox, self._log.jetstream.outages
         # A restarted server may have lost entries that the voters have not counted yet.
         self._unconfirmed |= self._verified is not None and self._answered
         needs_voters = outbox.declared is None or self._damaged
         try:
-            async with asyncio.timeout(None if needs_voters else VERIFY_S):
+            async with asyncio.timeout(None if needs_voters else self._verify_s()):
                 declared = await self._declare()
         except (TimeoutError, StoreUnavailable, *TRANSIENT) as error:
             if needs_voters or (
                 isinstance(error, StoreUnavailable) and error.fields.get("because") == "full"
             ):
                 raise
-            self._verified, self._answered = outages, False
-            return
-        if outbox.declared is not None and declared.generation != outbox.declared.generation:
+            declared = None
+        if declared and outbox.declared and declared.generation != outbox.declared.generation:
             self._damaged = self._unconfirmed = True
             await self._refill(declared)
+        # Also without an answer, so that no new row overtakes one that was lost or refused.
         if self._unconfirmed:
             outbox.receipts.clear()
-        outbox.declared, self._verified, self._answered = declared, outages, True
+        outbox.declared = declared or outbox.declared
+        self._verified, self._answered = outages, declared is not None
         self._unconfirmed = self._damaged = False
 
     async def _send(self) -> None:

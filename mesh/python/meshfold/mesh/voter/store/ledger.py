@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.model.registry import Action
 from meshfold.mesh.durable.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.durable.entry_reader import Delivery
-from meshfold.mesh.durable.messages import Declared
+from meshfold.mesh.durable.messages import Anchor, Declared
 from meshfold.mesh.durable.proofs import learn_writer
 from meshfold.mesh.enrolment.link_grants import is_mirror
 from meshfold.mesh.runtime.runtime import Runtime
@@ -34,6 +34,9 @@ MESSAGE_BYTES: Final = 34
 HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
 #: Entries that may wait for their checkpoint. Further ones get none, so their writers store them again.
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
+#: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed the revocation, and
+#: would store them again behind later ones.
+REGRANTED_NS: Final = 2 * 10**9
 #: Foreign messages that are collected before they are removed, and usages that are saved at once.
 AT_ONCE: Final = 64
 #: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
@@ -55,6 +58,8 @@ class Ledger:
         self.counted = self.signed = head.counted
         self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
         self._unsigned_count = 0
+        #: the last entries of writers that did not own their routes
+        self._refused: dict[tuple[Address, bytes], deque[tuple[Anchor, bytes]]] = {}
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
         self._foreign: list[int] = []
@@ -113,14 +118,19 @@ class Ledger:
             self._unsaved.add(address)
             self.urgent |= usage.size_bytes > record.retention.size_bytes * 9 // 8
         if is_entry:
-            self._note_entry(address, message.seq, label)
+            self._note_entry(address, message, label)
         return True
 
-    def _note_entry(self, text: str, seq: int, label: Label) -> None:
+    def _note_entry(self, text: str, message: Delivery, label: Label) -> None:
         address = self._addresses.get(text) or self._addresses.setdefault(text, Address.parse(text))
-        if self._unsigned_count < UNSIGNED_MAX and self._owns(address, label.writer):
-            self._unsigned.setdefault((address, label.writer), []).append((seq, label.digest))
-            self._unsigned_count += 1
+        seq, key = message.seq, (address, label.writer)
+        if not self._owns(address, label.writer):
+            self._refused.setdefault(key, deque(maxlen=DIGESTS_MAX)).append((message.anchor, label.digest))
+        elif self._unsigned_count < UNSIGNED_MAX:
+            since_ns, refused = message.time_ns - REGRANTED_NS, self._refused.pop(key, ())
+            before = [(at.seq, digest) for at, digest in refused if at.time_ns >= since_ns]
+            self._unsigned.setdefault(key, []).extend((*before, (seq, label.digest)))
+            self._unsigned_count += len(before) + 1
         if is_mirror(text):
             self._mirrored[seq] = label.digest
             if len(self._mirrored) > MIRRORED_MAX:
