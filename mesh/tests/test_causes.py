@@ -7,7 +7,7 @@ from typing import Any
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.cli.causes import cause_lines, silent_in
-from meshfold.mesh.lineage import EVENTS_MAX, LineageWalk
+from meshfold.mesh.lineage import ASKS_MAX, EVENTS_MAX, LineageWalk
 
 load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name in ("load", "mean", "alarm"))
 
@@ -27,3 +27,14 @@ async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() 
     assert text.count("line/press/mean") == text.count("of 200 causes") == 3 and text.count("\n") < 24
     assert sum(len(mean["causes"]) for mean in tree["causes"]) < EVENTS_MAX
     assert len(asked) == 1 and silent_in(tree) == {"b: too slow"} and "not retained" not in text
+
+
+async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> None:
+    sensor, graph, asked = Graph(), Graph(), list[str]()
+    parents = [*(sensor.publish(load, 1) for _ in range(600)), sensor.publish(means, 1)]
+
+    async def ask(producer: bytes, event: str, depth: int) -> None:
+        asked.append(event)
+
+    tree = await LineageWalk([graph], lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=parents).id)
+    assert tree["cut"] and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked

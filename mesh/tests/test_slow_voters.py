@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import TransportTimeout
+from meshfold.core.errors import NoQuorum, TransportTimeout
 from meshfold.mesh.cli.status import _status, screen_of
 from meshfold.mesh.local import LocalMesh
 from waiting import until
@@ -28,5 +28,16 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
         await until(edge.session.electorate.campaigns)
         screen = "\n".join(screen_of(await _status(operator), 200, 50))
         await end_jobs((campaign,))
-        assert "line: no leader known, candidates edge" in screen
+        assert "line: leader unknown, waiting to lead: edge" in screen
         assert "problem: edge: has waited" in screen
+
+
+async def test_status_says_when_the_leader_cannot_list_the_elections(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def late(*_: object) -> Any:
+        raise NoQuorum("no majority", group="control")
+
+    async with mesh.node("hub"), mesh.node("operator") as operator:
+        monkeypatch.setattr("meshfold.consensus.Elections.all", late)
+        assert "leaders of elections are unknown" in str((await _status(operator))["problems"])

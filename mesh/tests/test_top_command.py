@@ -30,7 +30,7 @@ def bridge(route: str, events: int, pending: int = 0) -> dict[str, Any]:
 
 def test_incarnations_of_a_producer_are_one_row() -> None:
     (row,) = rows_of([flow(), flow(dropped={"link_loss": 2, "late": 1}, pending=3)], {}, {}, 1.0)
-    assert (row["published"], row["delivered"], row["rate_hz"]) == (20, 14, 8.0)
+    assert (row["published"], row["delivered"], row["rate_hz"]) == (20, 14, 4.0)
     assert row["dropped"] == {"link_loss": 3, "late": 1}
     assert row["lag"] == row["pending"] == 5
     assert row["credit"] is None

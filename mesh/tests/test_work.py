@@ -398,6 +398,8 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         assert (await hub.query("latest", node="a", route=TOTALS.text))["event"]["id"] == totals[1].id
         assert (await hub.query("describe", node="a", task="totals/main", route=TOTALS.text))["rows"]
         assert (await a.why(totals[1].id))["causes"][0]["node"] == "hub"
+        async with mesh.node("operator") as operator:
+            assert (await operator.why(totals[1].id))["node"] == "a"
         assert [row["work"] for row in (await a.query("status", node="a"))["work"]] == ["totals"]
         with pytest.raises(WiringError, match="does not run"):
             await hub.query("describe", node="a", task="other/main", route=TOTALS.text)

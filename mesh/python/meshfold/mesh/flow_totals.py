@@ -6,7 +6,12 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ("totals_of",)
+__all__ = ("reader_of", "totals_of")
+
+
+def reader_of(node: str, row: Mapping[str, Any]) -> str:
+    """Return the name of a row's reader: a node, or a task on it."""
+    return f"{node} ({row['task']})" if "task" in row else node
 
 
 def totals_of(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

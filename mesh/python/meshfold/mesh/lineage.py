@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from meshfold.core import Graph, event_id, parse_event_id
+from meshfold.core import Graph, Lineage, event_id, parse_event_id
 from meshfold.core.errors import MeshfoldError
 
-__all__ = ("DEPTH_MAX", "EVENTS_MAX", "LineageWalk", "filter_causes", "unknown_event")
+__all__ = ("ASKS_MAX", "DEPTH_MAX", "EVENTS_MAX", "LineageWalk", "filter_causes", "unknown_event")
 
 #: Bounds of one walk. What is deeper or beyond is left out, and the answer says so.
 DEPTH_MAX = 16
 EVENTS_MAX = 256
+#: Queries to other nodes for the causes that one event has on one route. A large window would take too long.
+ASKS_MAX = 16
 
 #: Asks the node that made an event for its part of the tree. None if it has none. Raises a `MeshfoldError` if it does not answer.
 AskProducer = Callable[[bytes, str, int], Awaitable[dict[str, Any] | None]]
@@ -25,7 +28,7 @@ class LineageWalk:
     """
 
     def __init__(self, graphs: list[Graph], name_of: Callable[[bytes], str], ask: AskProducer) -> None:
-        self._graph = graphs[0]
+        self._graphs, self._graph = graphs, graphs[0]
         self._tasks = {graph.producer: graph for graph in graphs[1:]}
         self._name_of = name_of
         self._ask = ask
@@ -44,23 +47,11 @@ class LineageWalk:
         producer, _, _, _ = parse_event_id(event)
         end = self._walked + budget
         self._walked += 1
-        lineage = self._tasks.get(producer, self._graph).lineage(event)
+        lineage = self._lineage(event, producer)
         if lineage is None:
             return await self._remote(event, producer, depth)
         parents = sum(one.last - one.first + 1 for one in lineage.parents)
-        ids = (
-            event_id(one.producer, one.incarnation, one.route_tag, seq)
-            for one in lineage.parents
-            for seq in range(one.first, one.last + 1)
-        )
-        causes: list[dict[str, Any]] = []
-        for cause in ids:
-            left = end - self._walked
-            if left <= 0 or depth <= 0:
-                break
-            # At least enough to follow one chain to its end.
-            share = max(left // (parents - len(causes)), min(left, depth))
-            causes.append(await self.walk(cause, depth - 1, share))
+        causes = await self._causes(lineage, parents, depth, end) if depth > 0 else []
         return {
             "event": event,
             "route": lineage.route,
@@ -75,10 +66,33 @@ class LineageWalk:
             "cut": len(causes) < parents,
         }
 
+    def _lineage(self, event: str, producer: bytes) -> Lineage | None:
+        graphs = (self._tasks.get(producer, self._graph), *self._graphs)
+        return next((found for graph in graphs if (found := graph.lineage(event)) is not None), None)
+
+    async def _causes(self, lineage: Lineage, parents: int, depth: int, end: int) -> list[dict[str, Any]]:
+        causes: list[dict[str, Any]] = []
+        asks = Counter[bytes]()
+        for one in lineage.parents:
+            for seq in range(one.first, one.last + 1):
+                if (left := end - self._walked) <= 0 or asks[one.route_tag] >= ASKS_MAX:
+                    break
+                cause = event_id(one.producer, one.incarnation, one.route_tag, seq)
+                # At least enough to follow one chain to its end.
+                share = max(left // (parents - len(causes)), min(left, depth))
+                causes.append(await self.walk(cause, depth - 1, share))
+                asks[one.route_tag] += self._is_remote(one.producer) and not self._lineage(
+                    cause, one.producer
+                )
+        return causes
+
+    def _is_remote(self, producer: bytes) -> bool:
+        return producer != self._graph.producer and producer not in self._tasks
+
     async def _remote(self, event: str, producer: bytes, depth: int) -> dict[str, Any]:
         route = self._graph.flow.route(parse_event_id(event)[2])
         unknown = unknown_event(event, self._name_of(producer), route.text if route else None)
-        if producer == self._graph.producer or depth <= 0:
+        if not self._is_remote(producer) or depth <= 0:
             return unknown
         if producer not in self._silent:
             try:

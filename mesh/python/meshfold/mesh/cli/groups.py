@@ -59,6 +59,11 @@ def _known_to_voters(
         control |= {"leader": None, "token": None}
     if control["leader"] is None:
         wrong.append(f"{GROUP} has no leader: {len(voting)} of {len(voters)} voters answer")
+    elif all(line.get("without_elections") for line in lines[GROUP]):
+        wrong.append(
+            f"the leaders of elections are unknown: no majority answered {control['leader']} in time; try again"
+        )
+    control.pop("without_elections", None)
     return list(found.values()), wrong
 
 

@@ -7,6 +7,7 @@ import contextlib
 import json
 import sys
 from collections.abc import AsyncIterator
+from itertools import groupby
 from typing import Annotated, Any
 
 import typer
@@ -14,7 +15,7 @@ from meshfold.core import Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.flow_totals import totals_of
+from meshfold.mesh.flow_totals import reader_of, totals_of
 
 __all__ = ("app", "find_route")
 
@@ -27,14 +28,19 @@ app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
 
 
 async def _catalog(node: Any) -> dict[str, Any]:
-    """Return `routes`, preferring the owner's entry, and `silent`, the nodes that did not answer."""
+    """Return `routes`, and `silent`, the nodes that did not answer.
+
+    A route has its `owners`, with the events that each has published. Its other fields are those of the busiest owner.
+    """
     everyone = await ask_everyone(node, "catalog")
-    rows: dict[str, dict[str, Any]] = {}
-    for name, document in everyone.answers.items():
-        for row in document["routes"]:
-            if row["direction"] == "share" or row["address"] not in rows:
-                rows[row["address"]] = {**row, "node": name}
-    return {"routes": [rows[address] for address in sorted(rows)], "silent": list(everyone.silent)}
+    rows = [row | {"node": name} for name, answer in everyone.answers.items() for row in answer["routes"]]
+    rows.sort(key=lambda row: (row["address"], row["direction"] == "share", row["published"]))
+    routes: list[dict[str, Any]] = []
+    for _, group in groupby(rows, lambda row: row["address"]):
+        same = list(group)
+        owners = {row["node"]: row["published"] for row in same if row["direction"] == "share"}
+        routes.append(same[-1] | {"owners": owners})
+    return {"routes": routes, "silent": list(everyone.silent)}
 
 
 async def _find(node: Any, text: str) -> dict[str, Any]:
@@ -79,11 +85,12 @@ async def _describe(node: Any, text: str) -> dict[str, Any]:
 async def _with_readers(node: Any, text: str) -> dict[str, Any]:
     found = await _describe(node, text)
     everyone = await ask_everyone(node, "flow", only=found["route"])
-    readers = {
-        name: totals_of(rows)
-        for name, answer in everyone.answers.items()
-        if (rows := [row for row in answer["routes"] if row["route"] == found["route"]])
-    }
+    rows: dict[str, list[dict[str, Any]]] = {}
+    for name, answer in everyone.answers.items():
+        for row in answer["routes"]:
+            if row["route"] == found["route"]:
+                rows.setdefault(reader_of(name, row), []).append(row)
+    readers = {name: totals_of(own) for name, own in rows.items()}
     return found | {"readers": readers, "silent": list(everyone.silent)}
 
 
@@ -116,7 +123,10 @@ def ls(call: Call) -> None:
     call.emit(
         catalog,
         lambda found: [
-            *(f"{r['route']:<32} {r['schema']['name']:<16} {r['node']}" for r in found["routes"]),
+            *(
+                f"{r['route']:<32} {r['schema']['name']:<16} {', '.join(r['owners']) or r['node']}"
+                for r in found["routes"]
+            ),
             *unanswered(found["silent"]),
         ],
     )
@@ -161,7 +171,7 @@ def purge(
 @app.command()
 @on_mesh
 def latest(call: Call, route: RouteText) -> None:
-    """The latest event of a route; exit code 1 if there is none.
+    """The latest event of a route, by its time if several nodes publish; exit code 1 if there is none.
 
     Example: meshfold route latest edge/host/memory --json
     """
@@ -169,7 +179,9 @@ def latest(call: Call, route: RouteText) -> None:
 
     async def work(node: Any) -> Any:
         row = await _find(node, route)
-        return (await node.query("latest", node=row["node"], route=route))["event"]
+        asked = (node.query("latest", node=name, route=route) for name in row["owners"] or [row["node"]])
+        events = [answer["event"] for answer in await asyncio.gather(*asked) if answer["event"]]
+        return max(events, key=lambda event: event.get("time") or 0, default=None)
 
     event = call.run(work)
     call.emit(event, lambda found: [_line(found)] if found else ["no event yet"])

@@ -18,7 +18,7 @@ __all__ = ("screen_of", "status")
 
 @on_mesh
 def status(call: Call) -> None:
-    """Who is here, who leads, and the problems that somebody has to solve; exit code 1 if there is one, a node did not answer, or the leader is unknown.
+    """Who is here, who leads, and the problems that somebody has to solve; exit code 1 if there is one, a node did not answer, or no voter leads.
 
     Example: meshfold status
     """
@@ -80,7 +80,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
 
 def _group(group: dict[str, Any]) -> str:
     if "candidates" in group:
-        return f"{group['group']}: no leader known, candidates {', '.join(group['candidates'])}"
+        return f"{group['group']}: leader unknown, waiting to lead: {', '.join(group['candidates'])}"
     leader = f"leader {group['leader']}" if group["leader"] is not None else "leader unknown"
     voters = group.get("voters", ())
     return f"{group['group']}: {leader}, term {group['term']}" + (

@@ -14,12 +14,13 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.cli.support import parse_duration
+from meshfold.mesh.flow_totals import reader_of
 
 __all__ = ("rows_of", "screen_of", "top")
 
 Sort = Literal["rate", "lag", "dropped", "route"]
 #: Counters that are summed over the incarnations of a producer.
-_SUMS: Final = ("published", "offered", "delivered", "pending", "unexplained", "unknown_tail", "rate_hz")
+_SUMS: Final = ("published", "offered", "delivered", "pending", "unexplained", "unknown_tail")
 EVERY_S_MIN: Final = 0.2
 
 
@@ -36,7 +37,8 @@ def rows_of(
     """
     rows: dict[tuple[str, str | None], dict[str, Any]] = {}
     for found in flow:
-        row = rows.setdefault((found["route"], found["reader"]), _empty(found["route"], found["reader"]))
+        reader = reader_of(found["reader"], found)
+        row = rows.setdefault((found["route"], reader), _empty(found["route"], reader))
         for name in _SUMS:
             row[name] += found[name]
         for reason, count in found["dropped"].items():
@@ -45,7 +47,8 @@ def rows_of(
         if found.get("credit") is not None:
             row["credit"] = (row["credit"] or 0) + found["credit"]
         row["lag"] = row["pending"]
-        row["rate_hz"] = round(row["rate_hz"], 2)
+        # A reader measures the rate of the whole route, and repeats it for each producer.
+        row["rate_hz"] = round(found["rate_hz"], 2)
     read = {route for route, _ in rows}
     for node, vitals in after.items():
         earlier = {
@@ -69,6 +72,7 @@ def _empty(route: str, reader: str | None) -> dict[str, Any]:
         "route": route,
         "reader": reader,
         **zeros,
+        "rate_hz": 0.0,
         "dropped": {},
         "latency_ms": {},
         "credit": None,

@@ -60,7 +60,7 @@ def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
         # Python finds the modules of apps in the user's home folder.
         "WorkingDirectory=-~",
         f"ReadWritePaths={_quoted(folder)}",
-        f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')}",
+        f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')} PYTHONUNBUFFERED=1",
         "EnvironmentFile=-/etc/default/%N",
     )
     return _UNIT.format(

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.contacts import Contacts
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
@@ -207,6 +207,15 @@ class Discovery:
         """
         members = (await self._ask_alive(dict(which)))["members"]
         return self._runtime.directory.admit(bytes.fromhex(members[0])) if members else None
+
+    async def find_runner(self, producer: bytes) -> Identity | None:
+        """Return the living member that runs the task with a producer id, or None. Raises as `VoterClient.ask`."""
+        try:
+            found = await self._voter_client.ask("task_runner", {"producer": producer.hex()}, ALIVE_S)
+        except ConfigError:
+            # The leading voter has an earlier version.
+            return None
+        return await self.find(id=found["leader_id"]) if found["leader_id"] else None
 
     async def everyone(self) -> Everyone:
         """Return the members as the voters know them. If no voter answers, those that this node or its folder knows.

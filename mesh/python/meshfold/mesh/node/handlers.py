@@ -203,14 +203,14 @@ class NodeHandlers:
                 continue
             if not self._may(sender, Action.META_READ, bridge.route.addr):
                 continue
-            found = [{**row, **self._producer(row)} for row in bridge.flow(self._runtime.name)]
+            found = self._with_producers(bridge.flow(self._runtime.name))
             if args.get("values") and self._may(sender, Action.PAYLOAD_OPEN, bridge.route.addr):
                 text = short_event(bridge.latest())
                 found = [{**row, "latest": text} for row in found]
             rows += found
         may_read = self._may_read(sender)
         for term in self._failover.terms():
-            rows += [row | self._producer(row) for row in term.flow() if may_read(row["route"])]
+            rows += [row for row in self._with_producers(term.flow()) if may_read(row["route"])]
         if args.get("totals"):
             shared = sum(
                 self._may(sender, Action.META_READ, one.route.addr) for one in self._bridges.outgoing.values()
@@ -218,7 +218,13 @@ class NodeHandlers:
             return {"routes": [], "totals": totals_of(rows), "shared": shared}
         return {"routes": rows, "unexplained": sum(abs(row["unexplained"]) for row in rows)}
 
-    def _producer(self, row: dict[str, Any]) -> dict[str, Any]:
+    def _with_producers(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        newest = {(row["route"], row["producer"]): row for row in rows}
+        return [
+            row | self._producer(row, newest=newest[row["route"], row["producer"]] is row) for row in rows
+        ]
+
+    def _producer(self, row: dict[str, Any], *, newest: bool) -> dict[str, Any]:
         """The name of a row's producer, and whether its incarnation has ended."""
         sender, directory = row.get("sender", row["producer"]), self._runtime.directory
         tag = bytes.fromhex(sender)
@@ -226,8 +232,8 @@ class NodeHandlers:
             # The producer is a task, which outlives its nodes.
             runs = True
         elif "sender" in row and directory.incarnation(tag) is None:
-            # A reader of the store gets no heartbeats.
-            runs = row["rate_hz"] > 0
+            # A reader of the store gets no heartbeats. It only knows that an incarnation has a successor.
+            runs = newest
         else:
             runs = directory.alive(tag) and directory.incarnation(tag) == bytes.fromhex(row["incarnation"])
         found = {"producer_name": directory.name_of(tag), "ended": not runs}

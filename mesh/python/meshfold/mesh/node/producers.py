@@ -45,7 +45,9 @@ class Producers:
         identity = directory.lookup(producer)
         if identity is None or not directory.alive(producer):
             identity = await self._discovery.find(id=producer.hex())
-        if identity is None:
+        if identity is None and directory.lookup(producer) is None:
+            identity = await self._discovery.find_runner(producer)
+        if identity is None or self._runtime.is_ours(identity):
             return None
         return await self._ask(identity, "why", event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
 

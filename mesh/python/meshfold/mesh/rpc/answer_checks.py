@@ -71,6 +71,7 @@ class _RouteRow(TypedDict):
     schema: dict[str, Any]
     secrecy: str
     direction: Literal["local", "share", "read"]
+    published: int
 
 
 class _Catalog(TypedDict):
@@ -118,6 +119,7 @@ class _Event(TypedDict):
     id: str
     route: str
     seq: int
+    time: NotRequired[int | None]
 
 
 class _Latest(TypedDict):

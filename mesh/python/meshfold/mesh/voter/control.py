@@ -135,7 +135,7 @@ class Control:
         """The row of the control log, and those of the elections, which only the leader knows."""
         with contextlib.suppress(NotLeader, NoQuorum):
             return [self.status(), *await self._elections.groups()]
-        return [self.status()]
+        return [self.status() | {"without_elections": True}]
 
     async def raft_channel(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""

@@ -60,6 +60,7 @@ class ElectionHandlers:
         responder.answers("election_keep", self.keep)
         responder.answers("election_resign", self.resign)
         responder.answers("election_current", self.current)
+        responder.answers("task_runner", self.task_runner)
 
     def _require_lead(self, sender: Identity, name: str) -> None:
         """Return if the sender may lead the election.
@@ -111,9 +112,22 @@ class ElectionHandlers:
 
     async def current(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `election_current`: who leads."""
+        self._require_any_grant(sender)
+        return _leadership(await self._elections.current(str(args.get("name", ""))))
+
+    async def task_runner(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        """Answer `task_runner`: who runs the task whose events have the id `producer`."""
+        from meshfold.mesh.durable import Origin
+
+        self._require_any_grant(sender)
+        for one in await self._elections.all():
+            if Origin.logical(one.token.election.encode(), b"").producer.hex() == args.get("producer"):
+                return _leadership(one)
+        return _leadership(None)
+
+    def _require_any_grant(self, sender: Identity) -> None:
         if not self._book.grants_of(sender.tag):
             require_action(self._book, sender, Action.META_READ, "see who leads")
-        return _leadership(await self._elections.current(str(args.get("name", ""))))
 
     async def step_down(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Make the leader of an election step down. Return who that was."""

@@ -1,0 +1,24 @@
+"""The commands show a route that a leader and its standby both share."""
+
+from __future__ import annotations
+
+from lying import command
+from meshfold.core import Schema, route
+from meshfold.mesh.local import LocalMesh
+from waiting import WAIT_S
+from working import worker
+
+ALARM = route("line", "press", "alarm", schema=Schema.int())
+
+
+async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
+        for node in (a, b):
+            await node.share(ALARM).ready(WAIT_S)
+        b.graph.publish_many(ALARM, [1, 2])
+        a.graph.publish(ALARM, 3)
+        assert (await command(mesh, "route", "show", ALARM.text, "--json")).document["owners"] == {
+            "a": 1,
+            "b": 2,
+        }
+        assert (await command(mesh, "route", "latest", ALARM.text, "--json")).document["value"] == 3
