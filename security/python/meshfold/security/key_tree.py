@@ -150,6 +150,7 @@ class KeyTree:
     def entries(self, grants: Iterable[Grant], epochs: Epochs, now_ms: int) -> dict[Slot, bytes]:
         """Return every key that the grants include, for the current and the announced epochs."""
         found: dict[Slot, bytes] = {}
+        derived: dict[Slot, bytes] = {}
         for grant in grants:
             for capability in grant.capabilities:
                 if not capability.actions & KEYED:
@@ -166,9 +167,20 @@ class KeyTree:
                     for from_ms, vector in epochs.timeline(path):
                         if vector == current or from_ms > now_ms:
                             for key_class in classes:
-                                found[key_class, path, vector] = self.key(key_class, path, vector)
+                                slot = key_class, path, vector
+                                found[slot] = self._derive_once(slot, derived)
                 self._outside_entries(found, capability.pattern, classes, epochs, now_ms)
         return found
+
+    def _derive_once(self, slot: Slot, derived: dict[Slot, bytes]) -> bytes:
+        """As `key`, with the keys that were `derived` for the same packet. Its paths share most of their prefixes."""
+        key_class, path, vector = slot
+        if not path:
+            return self.store.root(key_class, vector[0])
+        if slot not in derived:
+            parent = self._derive_once((key_class, path[:-1], vector[:-1]), derived)
+            derived[slot] = child_key(parent, key_class, path, vector[-1])
+        return derived[slot]
 
     def past_entries(self, grants: Iterable[Grant], past: Sequence[Raise]) -> dict[Slot, bytes]:
         """Return the keys of earlier epochs that grants with REPLAY_READ include, except those that were shredded.

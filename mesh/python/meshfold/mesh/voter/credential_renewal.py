@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -52,6 +53,12 @@ class Renewed:
     grants: tuple[Grant, ...] = ()
 
 
+@lru_cache(maxsize=1024)
+def logged_grant(raw: bytes) -> Grant:
+    """Parse a grant of the control log. Cached, because each query for keys reads all that its sender ever had."""
+    return Grant.parse(raw)
+
+
 def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
     """Whether a link of the grant, or the key of one of its holders, is revoked."""
     return any(link.hash in revoked or link.subject_pub in revoked for link in grant.links)
@@ -84,7 +91,7 @@ class CredentialRenewal:
             saved = self._log.state.values.get(f"{GRANTS}{key.removeprefix(RENEWABLE)}")
             # Avoids parsing most of the grants of others.
             if saved is not None and node_pub in saved.value:
-                grant = Grant.parse(saved.value)
+                grant = logged_grant(saved.value)
                 if grant.subject_pub == node_pub and not is_revoked(grant, revoked):
                     found.append(grant)
         return found

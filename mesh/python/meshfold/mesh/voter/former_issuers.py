@@ -13,7 +13,7 @@ from typing import Final
 from meshfold.mesh.enrolment.local_enrolment import operator_of
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked
+from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked, logged_grant
 from meshfold.mesh.voter.policy_store import NEXT_KEY
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, IssuerCertificate
@@ -29,7 +29,7 @@ HANDOVER_S: Final = 60.0
 def copies_of(log: VoterLog, hashes: set[bytes]) -> set[bytes]:
     """The hashes of these grants, of their copies and of their originals. They are revoked together."""
     pairs = [
-        {bytes.fromhex(key.removeprefix(COPIES)), Grant.parse(saved.value).hash}
+        {bytes.fromhex(key.removeprefix(COPIES)), logged_grant(saved.value).hash}
         for key, saved in log.state.snapshot(COPIES).items()
     ]
     found = set(hashes)
@@ -58,7 +58,7 @@ class FormerIssuers:
         operator = control.members.by_name(operator_of(issuer.identity_pub))
         for saved in (await control.log.snapshot(GRANTS)).values():
             if issuer.grant_pub in saved.value:
-                grant = Grant.parse(saved.value)
+                grant = logged_grant(saved.value)
                 if grant.links[-1].issuer_pub == issuer.grant_pub and (
                     operator is None or operator.tag != grant.tag
                 ):
@@ -81,7 +81,7 @@ class FormerIssuers:
                 depth_left=grant.links[-1].depth_left,
             )
             await log.compare_and_set(COPIES + name, made.raw, 0)
-        copy = Grant.parse(log.state.values[COPIES + name].value)
+        copy = logged_grant(log.state.values[COPIES + name].value)
         if GRANTS + copy.hash.hex() not in values:
             if renewable:
                 await log.put(RENEWABLE + copy.hash.hex(), b"")

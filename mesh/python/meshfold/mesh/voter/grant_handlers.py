@@ -34,7 +34,7 @@ from meshfold.mesh.runtime.authorization import (
 )
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked
+from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked, logged_grant
 from meshfold.mesh.voter.former_issuers import copies_of
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, tag_of
@@ -191,7 +191,8 @@ class GrantHandlers:
         """The sender's grants, with those in the log that it does not know yet."""
         for saved in self._log.state.snapshot(GRANTS).values():
             # Avoids parsing most of the grants of others.
-            if sender.node_pub in saved.value and (grant := Grant.parse(saved.value)).tag == sender.tag:
+            grant = logged_grant(saved.value) if sender.node_pub in saved.value else None
+            if grant and grant.tag == sender.tag and grant.leaf.issuer_pub not in self._book.policy.revoked:
                 with contextlib.suppress(FrameRejected):
                     self._book.add(grant, self._runtime.clock.now_ms())
         return self._book.grants_of(sender.tag)
