@@ -100,6 +100,7 @@ class _Watch:
         self._at = 0.0
 
     async def sample(self) -> dict[str, Any]:
+        self._node.session.discovery.member_list.subscribe()
         flow, everyone = await asyncio.gather(self._node.audit_flow(), self._node.query("vitals"))
         now = time.monotonic()
         rows = rows_of(flow["routes"], self._vitals, everyone["answers"], max(1e-3, now - self._at))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Any, Final
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
@@ -13,6 +14,7 @@ from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.contacts import Contacts
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.node.heartbeats import Heartbeats
+from meshfold.mesh.node.member_subscriber import ALIVE_S, Everyone, MemberSubscriber
 from meshfold.mesh.node.saved_contacts import ContactRow, SavedContacts
 from meshfold.mesh.records import Heartbeat, decode
 from meshfold.mesh.rpc.requester import Requester
@@ -26,23 +28,11 @@ __all__ = ("Discovery",)
 
 #: Timeout of a query, in seconds.
 ASK_S: Final = 1.0
-#: Timeout of the query who is alive. A voter that has just started first waits for heartbeats.
-ALIVE_S: Final = 3.0
 #: Seconds between two queries for contacts while a used route has no owner: first, and at most.
 SEEK_S: Final = HEARTBEAT_S
 SEEK_S_MAX: Final = 5.0
 #: Seconds between two queries otherwise.
 REFRESH_S: Final = 30.0
-
-
-class Everyone(NamedTuple):
-    """The members of the mesh."""
-
-    living: list[Identity]
-    #: names of those that are not heard any more, and did not close
-    silent: list[str]
-    #: False if no voter answered, so that members may be missing
-    complete: bool = True
 
 
 class Discovery:
@@ -66,6 +56,7 @@ class Discovery:
         self._heartbeats = heartbeats
         self._receiver = receiver
         self._saved = SavedContacts(runtime)
+        self.member_list = MemberSubscriber(runtime, partial(self._ask_any, "alive"))
         # A former voter no longer receives all heartbeats, and has to be introduced.
         runtime.known_voters.on_change(self.seek)
         self._waiting: list[asyncio.Future[None]] = []
@@ -79,6 +70,7 @@ class Discovery:
 
     async def close(self) -> None:
         """Stop looking."""
+        await self.member_list.close()
         if self._job is not None:
             await end_jobs((self._job,))
             self._job = None
@@ -196,16 +188,13 @@ class Discovery:
         assert answer is not None
         return answer
 
-    async def _ask_alive(self, args: dict[str, Any]) -> dict[str, Any]:
-        return await self._ask_any("alive", args, ALIVE_S)
-
     async def find(self, **which: str) -> Identity | None:
         """Return the member with a `name`, or the living one with an `id`; None if there is none.
 
         :raises TransportTimeout: if no voter answers
         :raises GrantDenied: if this node holds no grant
         """
-        members = (await self._ask_alive(dict(which)))["members"]
+        members = (await self._ask_any("alive", dict(which), ALIVE_S))["members"]
         return self._runtime.directory.admit(bytes.fromhex(members[0])) if members else None
 
     async def find_runner(self, producer: bytes) -> Identity | None:
@@ -222,15 +211,7 @@ class Discovery:
 
         :raises GrantDenied: if this node holds no grant
         """
-        members: list[Identity] = []
-        after = ""
-        directory = self._runtime.directory
-        while True:
-            try:
-                page = await self._ask_alive({"after": after})
-            except (TransportTimeout, TransportClosed):
-                return Everyone([*directory.present(), *self._saved.nearby()], [], complete=False)
-            members += [directory.admit(bytes.fromhex(raw)) for raw in page["members"]]
-            after = page["next"]
-            if not after:
-                return Everyone(members, list(map(str, page["silent"])))
+        try:
+            return await self.member_list.everyone()
+        except (TransportTimeout, TransportClosed):
+            return Everyone([*self._runtime.directory.present(), *self._saved.nearby()], [], complete=False)

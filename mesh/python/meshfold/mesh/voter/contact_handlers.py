@@ -7,6 +7,7 @@ Counters, other grants and other uses are shown to nobody.
 from __future__ import annotations
 
 import asyncio
+from base64 import b64encode
 from functools import partial
 from itertools import product
 from typing import Any, Final
@@ -16,16 +17,16 @@ from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Handler, Responder
 from meshfold.mesh.runtime.authorization import grants_about, require_action
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
+from meshfold.mesh.runtime.directory import HEARTBEAT_S, Member
+from meshfold.mesh.runtime.member_list import PAGE_MAX, Entry
 from meshfold.mesh.runtime.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.member_publisher import MemberPublisher
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.security import Identity
 
 __all__ = ("ContactHandlers",)
 
-#: Members in one answer.
-PAGE_MAX: Final = 500
 #: After this time a voter that started has heard every living node.
 WARM_UP_S: Final = 2.5 * HEARTBEAT_S
 
@@ -45,6 +46,7 @@ class ContactHandlers:
         self._bridges = bridges
         self._members = members
         self._clock_check = clock_check
+        self._publisher = MemberPublisher(runtime, self._entries)
         self._warm_ms = runtime.clock.mono_ms() + int(WARM_UP_S * 1000)
         responder.answers("contacts", partial(self._marked, self.contacts))
         responder.answers("alive", partial(self._marked, self.alive))
@@ -95,16 +97,14 @@ class ContactHandlers:
         return {"contacts": rows}
 
     async def alive(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `alive`: a page of identities of living members, or the member with a `name` or `id`.
+        """Answer `alive`: the changes since a `version` of the member `list`, or the member with a `name` or `id`.
 
-        The last page also has the names of silent members.
+        With `wait`, the answer is sent when there are changes.
 
         :raises GrantDenied: if the sender holds no grant
         """
-        runtime = self._runtime
-        if not runtime.is_ours(sender) and not runtime.book.grants_of(sender.tag):
-            require_action(runtime.book, sender, Action.META_READ, "see who is here")
-        name, which, after = (str(args.get(key, "")) for key in ("name", "id", "after"))
+        self._require_grant(sender)
+        name, which = str(args.get("name", "")), str(args.get("id", ""))
         if name or which:
             found = self._find(name, which)
             if not found:
@@ -112,6 +112,25 @@ class ContactHandlers:
                 found = self._find(name, which)
             return {"members": [one.raw.hex() for one in found], "next": ""}
         await self._warm_up()
+        if "list" not in args:
+            return self._for_earlier_version(str(args.get("after", "")))
+        position = str(args["list"]), int(args["version"])
+        if args.get("wait") and not self._clock_check.problem():
+            await self._publisher.changed(sender.tag, *position)
+            self._require_grant(sender)
+        return {"changes": b64encode(self._publisher.changes(*position)).decode()}
+
+    def _require_grant(self, sender: Identity) -> None:
+        runtime = self._runtime
+        if not runtime.is_ours(sender) and not runtime.book.grants_of(sender.tag):
+            require_action(runtime.book, sender, Action.META_READ, "see who is here")
+
+    def _entries(self) -> dict[str, Entry]:
+        living = {one.tag.hex(): Entry("alive", identity=one.raw) for one in self._living()}
+        return living | {one.id: Entry("silent", one.name) for one in self._silent()}
+
+    def _for_earlier_version(self, after: str) -> dict[str, Any]:
+        """During an upgrade: a page of members for a node that does not know the signed list."""
         everyone = sorted(self._living(), key=lambda one: one.tag)
         page = [one for one in everyone if one.tag.hex() > after][: PAGE_MAX + 1]
         more = len(page) > PAGE_MAX
@@ -127,9 +146,12 @@ class ContactHandlers:
 
         A node with a wrong clock is not silent: it answers, though its heartbeats are refused. Neither is one with two copies.
         """
+        return [one.name for one in self._silent()]
+
+    def _silent(self) -> list[Member]:
         runtime, fenced = self._runtime, self._runtime.opener.starts.fenced
         return [
-            member.name
+            member
             for member in self._runtime.directory.members()
             if not member.alive and not member.left
             if not self._clock_check.answered(tag := bytes.fromhex(member.id)) and tag not in fenced

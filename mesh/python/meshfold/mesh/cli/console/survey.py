@@ -29,7 +29,7 @@ __all__ = ("Document", "Survey")
 Document = dict[str, Any]
 
 ASK_S: Final = 5.0
-#: How often the voters are asked for the members and the leaders.
+#: How often the member list is read, and the voters are asked for the leaders.
 VOTERS_S: Final = 2.0
 #: After such a pause, all answers are too old to be shown.
 PAUSE_S: Final = 10.0
@@ -122,6 +122,7 @@ class Survey:
             self._summarize()
 
     async def _list_members(self) -> None:
+        self._discovery.member_list.subscribe()
         everyone, voters = await self._discovery.everyone(), self._runtime.voters
         members = {one.name: one for one in (*voters, *everyone.living)}
         if everyone.complete:

@@ -1,0 +1,60 @@
+"""Publishes the signed member list and its changes. A voter knows who is alive, because it receives all heartbeats.
+
+A subscriber leaves a query open, which is answered at the next change. Without queries, the list costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from meshfold.mesh.runtime.directory import HEARTBEAT_S
+from meshfold.mesh.runtime.member_list import WAIT_S, Entry, MemberList
+from meshfold.mesh.runtime.runtime import Runtime
+
+__all__ = ("MemberPublisher",)
+
+#: Open queries: of all nodes, and of one. Further ones are answered at once, so that other queries have room.
+WAITING_MAX: Final = 64
+WAITING_EACH_MAX: Final = 8
+
+
+class MemberPublisher:
+    """The member list of one voter.
+
+    :param members: returns the living and the silent members by hex tag
+    """
+
+    def __init__(self, runtime: Runtime, members: Callable[[], dict[str, Entry]]) -> None:
+        self._runtime = runtime
+        self._members = members
+        self._list = MemberList()
+        self._updated_s = 0.0
+        self._waiting = Counter[bytes]()
+
+    def _update(self) -> None:
+        self._list.update(self._members())
+        self._updated_s = self._runtime.loop.time()
+
+    def changes(self, list_id: str, version: int) -> bytes:
+        """The signed changes from a version until now."""
+        self._update()
+        return self._list.changes(list_id, version).sign(self._runtime.keys, self._runtime.context.cluster)
+
+    async def changed(self, subscriber: bytes, list_id: str, version: int) -> None:
+        """Return when the list has another version, or after `WAIT_S`."""
+        if self._waiting.total() >= WAITING_MAX or self._waiting[subscriber] >= WAITING_EACH_MAX:
+            return
+        now, own = self._runtime.loop.time, Counter((subscriber,))
+        end_s = now() + WAIT_S
+        self._waiting += own
+        try:
+            while (list_id, version) == (self._list.id, self._list.version) and now() < end_s:
+                # No message tells that a member has fallen silent. One look serves all subscribers.
+                await asyncio.sleep(self._updated_s + HEARTBEAT_S - now())
+                if now() >= self._updated_s + HEARTBEAT_S:
+                    self._update()
+        finally:
+            self._waiting -= own

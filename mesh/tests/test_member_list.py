@@ -1,0 +1,92 @@
+"""The signed member list and its changes."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from base64 import b64decode
+from typing import Any
+
+import pytest
+from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.member_subscriber import MemberSubscriber
+from meshfold.mesh.runtime.member_list import Changes, Entry, MemberList
+from waiting import until
+
+WAIT_S = 30.0
+
+
+def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.runtime.member_list.PAGE_MAX", 3)
+    chance, voters, copy = random.Random(1), (MemberList(), MemberList()), MemberList()
+    sent: list[Changes] = []
+    for step in range(2000):
+        voter = voters[chance.random() < 0.1]
+        members = {tag: Entry("silent", chance.choice("xy")) for tag in chance.sample("abcdefgh", 6)}
+        voter.update(members)
+        sent.append(voter.changes(copy.id, copy.version))
+        copy.apply(chance.choice(sent[-4:]))
+        if step % 5 == 0:
+            assert any(copy.apply(voter.changes(copy.id, copy.version)) for _ in range(3))
+            assert {tag: one for tag, one in copy.entries.items() if one.state != "gone"} == members
+
+
+async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("panel") as panel:
+        runtime, records, queries = panel.session.runtime, list[bytes](), list[dict[str, Any]]()
+
+        async def ask(args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+            queries.append(args)
+            answer = await panel.session.voter_client.ask("alive", args, WAIT_S)
+            records.append(b64decode(answer["changes"]))
+            return answer
+
+        def states() -> list[str]:
+            changes = (Changes.verified(one, runtime.voters_by_tag) for one in records)
+            return [entry.state for one in changes for entry in one.entries.values()]
+
+        subscriber = MemberSubscriber(runtime, ask)
+        assert {one.name for one in (await subscriber.everyone()).living} == {"hub", "panel"}
+        subscriber.subscribe()
+        async with mesh.node("edge"):
+            await until(lambda: states().count("alive") >= 3)
+        await until(lambda: "gone" in states() and runtime.directory.alive(hub.session.runtime.identity.tag))
+        assert "edge" not in {one.name for one in (await subscriber.everyone()).living}
+        assert all(one["wait"] and one["version"] for one in queries[1:])
+        await subscriber.close()
+
+        by_member = Changes("", 0, 0, {}, False).sign(runtime.keys, runtime.context.cluster)
+        for forged in (by_member, records[0].replace(b"alive", b"gone"), records[0][:20], b""):
+            with pytest.raises(FrameRejected):
+                Changes.verified(forged, runtime.voters_by_tag)
+
+        # A voter of the earlier version ignores the position, and a node of that version sends none.
+        earlier = MemberSubscriber(runtime, lambda *_: panel.session.voter_client.ask("alive", {}, WAIT_S))
+        assert "hub" in {one.name for one in (await earlier.everyone()).living}
+
+
+@pytest.mark.slow
+async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits, changes = asyncio.Event(), asyncio.Event()
+
+    async def changed(*_: object) -> None:
+        waits.set()
+        await changes.wait()
+
+    monkeypatch.setattr("meshfold.mesh.voter.member_publisher.MemberPublisher.changed", changed)
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        async with mesh.node("panel") as panel:
+            identity = panel.session.runtime.identity
+        query = {"list": "", "version": 0, "wait": True}
+        answer = asyncio.ensure_future(hub.session.responder._handler("alive")(identity, query))
+        await until(waits.is_set)
+        await operator.session.voter_client.ask("member_retire", {"node": "panel"}, WAIT_S)
+        await until(lambda: hub.session.runtime.is_retired(identity))
+        changes.set()
+        with pytest.raises((GrantDenied, GrantRevoked)):
+            await answer
