@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from lying import WAIT_S, command
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied
+from meshfold.mesh.bridge.catch_up import Producer
+from meshfold.mesh.bridge.incoming import QUIET_BEATS
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node.contacts import RECIPIENTS_MAX
 from meshfold.mesh.runtime.route_claims import RouteUse
@@ -156,3 +159,27 @@ async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(mesh: LocalMe
         await edge.session.heartbeats.beat()
         del vars(bridge)["checkpoint"]
         await hub.read(LEVEL).ready(WAIT_S)
+
+
+async def test_a_quiet_route_skips_heartbeats_until_a_reader_limits_its_producer(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
+        await edge.share(LEVEL).ready(WAIT_S)
+        await panel.read(LEVEL).ready(WAIT_S)
+        bridges, producer = panel.session.bridges, Producer(edge.graph.producer, edge.graph.incarnation)
+        bridge = bridges.incoming[LEVEL.address]
+        monkeypatch.setattr(bridge, "on_checkpoint", spy := Mock(wraps=bridge.on_checkpoint))
+
+        def visits() -> int:
+            heard = panel.session.runtime.directory.last(producer.tag)
+            spy.reset_mock()
+            for _ in range(QUIET_BEATS):
+                bridges.on_checkpoints(producer, heard.routes if heard else [])
+            return spy.call_count
+
+        await until(lambda: visits() == 1)
+        with panel.graph.stream(LEVEL, capacity=4, overflow="block"):
+            visits()
+            assert visits() == QUIET_BEATS
+            await until(lambda: bridge.counters["credit_words"])

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from meshfold.core import Address, Event, Route
 from meshfold.core.errors import KeyMissing, MeshfoldError
-from meshfold.mesh.bridge.incoming import IncomingBridge
+from meshfold.mesh.bridge.catch_up import Producer
+from meshfold.mesh.bridge.incoming import QUIET_BEATS, IncomingBridge
 from meshfold.mesh.bridge.outgoing import OutgoingBridge
 from meshfold.mesh.bridge.rate import RateMeter
 from meshfold.mesh.bridge.sent_frames import SentFrames
+from meshfold.mesh.records import Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.mesh.runtime.problems import Problems
 from meshfold.mesh.runtime.route_claims import RouteUse
@@ -47,6 +49,13 @@ B = TypeVar("B")
 class _Table(dict[str, B]):
     """Bridges by address. Any thread may add one while the event loop iterates, so that iterates over a copy."""
 
+    #: rises when a bridge is added or replaced
+    revision = 0
+
+    def __setitem__(self, address: str, bridge: B) -> None:
+        super().__setitem__(address, bridge)
+        self.revision += 1
+
     def __iter__(self) -> Iterator[str]:
         return iter(list(self.keys()))
 
@@ -57,12 +66,25 @@ class _Table(dict[str, B]):
         return [(address, self[address]) for address in self]
 
 
+class _Heard(NamedTuple):
+    """The last heartbeat of a producer."""
+
+    checkpoints: list[Checkpoint]
+    #: those of routes that are read here, and are not quiet
+    active: list[Checkpoint]
+    #: of the table of bridges
+    revision: int
+    beats: int
+
+
 class Bridges:
     """All bridges of one node, by address."""
 
     def __init__(self) -> None:
         self.outgoing: dict[str, OutgoingBridge] = _Table()
-        self.incoming: dict[str, IncomingBridge] = _Table()
+        self.incoming = _Table[IncomingBridge]()
+        #: by the tag of the producer
+        self._heard: dict[bytes, _Heard] = {}
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
         #: read from the store, so they need no heartbeats of the producers
@@ -107,6 +129,21 @@ class Bridges:
         for bridge in self.outgoing.values():
             bridge.heartbeat_sent()
 
+    def on_checkpoints(self, producer: Producer, checkpoints: list[Checkpoint]) -> None:
+        """Pass the checkpoints of a heartbeat to their bridges. While nothing changes, quiet ones get one in `QUIET_BEATS`."""
+        if not checkpoints or not self.incoming:
+            return
+        last, revision = self._heard.get(producer.tag) or _Heard([], [], 0, 0), self.incoming.revision
+        look = not last.beats % QUIET_BEATS
+        same = last.checkpoints is checkpoints and last.revision == revision
+        active = [
+            one
+            for one in (last.active if same and not look else checkpoints)
+            if (bridge := self.incoming.get(one.address)) is not None
+            and not bridge.on_checkpoint(producer, one, look=look)
+        ]
+        self._heard[producer.tag] = _Heard(checkpoints, active, revision, last.beats + 1)
+
     def wake(self) -> None:
         """Send what waits, because keys or policy have changed."""
         for bridge in self.outgoing.values():
@@ -114,6 +151,7 @@ class Bridges:
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation of a producer has ended. If it was not a clean stop, its last events may be unknown."""
+        self._heard.pop(tag, None)
         for bridge in self.readers():
             bridge.producer_ended(tag, incarnation, clean=clean)
 

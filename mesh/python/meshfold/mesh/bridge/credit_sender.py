@@ -87,11 +87,13 @@ class CreditSender:
             return
         self._update(key)
 
-    def heartbeat(self, producer: bytes, incarnation: bytes) -> None:
-        """Repeat the credit of a producer, because its heartbeat was received and applied."""
+    def heartbeat(self, producer: bytes, incarnation: bytes) -> bool:
+        """Repeat the credit of a producer, because its heartbeat was received and applied. Return whether it gets any."""
         key = producer, incarnation
-        if key in self._granted or self._inlet.window() is not None:
+        limited = key in self._granted or self._inlet.window() is not None
+        if limited:
             self._schedule(key)
+        return limited
 
     def _window(self) -> tuple[int, int | None] | None:
         found = self._inlet.window()

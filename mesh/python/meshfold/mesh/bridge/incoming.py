@@ -302,22 +302,26 @@ class IncomingBridge(Bridge):
         self._epoch_unknown += count
         self._reject("epoch", self.route.text)
 
-    def on_checkpoint(self, producer: Producer, checkpoint: Checkpoint) -> None:
+    def on_checkpoint(self, producer: Producer, checkpoint: Checkpoint, *, look: bool) -> bool:
         """Apply a producer's checkpoint: events that it sent and this node does not have are lost.
 
         Frames that were sent before the checkpoint arrive before it, so this also detects a loss at the end. It is applied
-        after the frames that have arrived.
+        after the frames that have arrived. Return whether the route is quiet: the same checkpoint then changes nothing without `look`.
+
+        :param look: whether a quiet route looks for a local reader that limits producers
         """
         if checkpoint is self._settled:
             self._unchanged += 1
-            if self._credit.sent or self._unchanged < QUIET_BEATS or not self._unchanged % QUIET_BEATS:
-                self._credit.heartbeat(*producer)
-        elif self._paused is not None:
+            if (look or self._unchanged < QUIET_BEATS) and self._credit.heartbeat(*producer):
+                self._unchanged = 0
+            return self._unchanged >= QUIET_BEATS
+        if self._paused is not None:
             self._keep_in_pause(partial(self._apply, producer, checkpoint), 0)
         elif self._subscription is not None:
             self._subscription.behind(lambda: self._apply(producer, checkpoint))
         else:
             self._apply(producer, checkpoint)
+        return False
 
     def _apply(self, producer: Producer, checkpoint: Checkpoint) -> None:
         if self._state == "starting" and not self._reads(checkpoint.schema):

@@ -241,16 +241,11 @@ class HeartbeatReceiver:
 
     def _take(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
         """Pass a checked heartbeat to the directory and the bridges."""
-        directory, incoming = self._runtime.directory, self._bridges.incoming
+        directory = self._runtime.directory
         former, last = directory.incarnation(sender.tag), directory.last(sender.tag)
         if directory.heard(sender.tag, incarnation, heartbeat) and former is not None:
             self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
-        if incoming:
-            producer = Producer(sender.tag, incarnation)
-            for checkpoint in heartbeat.routes:
-                bridge = incoming.get(checkpoint.address)
-                if bridge is not None:
-                    bridge.on_checkpoint(producer, checkpoint)
+        self._bridges.on_checkpoints(Producer(sender.tag, incarnation), heartbeat.routes)
         if heartbeat.closing:
             self._bridges.producer_ended(sender.tag, incarnation, clean=True)
 
