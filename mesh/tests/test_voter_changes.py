@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from meshfold.core.errors import ConfigError, Fenced, FrameRejected, NoQuorum
 from meshfold.mesh.enrolment import AuthorityFolder, RootLock, local_identity
 from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.voter.former_issuers import SERVED_KEY
 from meshfold.mesh.voter.rebuild import rebuild
 from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.security import AT_ONCE, Authority, Capability
@@ -138,6 +140,29 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
         await until(lambda: machines.voters_at("hub") == machines.voters_at("hub-2") == {"hub", "hub-2"})
         await machines.join("edge", at="hub-2")
         await until(lambda: "voters/next" not in machines.control("hub").log.state.values)
+
+
+@pytest.mark.slow
+async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.voter.former_issuers.HANDOVER_S", 3600.0)
+    monkeypatch.setattr("meshfold.mesh.voter.voter_services.FOLDER_S", 0.2)
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("hub-2")
+        async with machines.admin() as admin:
+            await admin.add("hub-2")
+            await admin.remove("hub-2")
+        await until(lambda: SERVED_KEY in machines.control("hub").log.state.values)
+        log = machines.control("hub").log
+        (issuer,) = json.loads(log.state.values[SERVED_KEY].value)
+        while json.loads(log.state.values[SERVED_KEY].value)[issuer] <= 1800:
+            await log.put(SERVED_KEY, json.dumps({issuer: 1800}).encode())
+            await until(lambda: json.loads(log.state.values[SERVED_KEY].value)[issuer] != 1800)
+        await machines.stop("hub")
+        monkeypatch.setattr("meshfold.mesh.voter.former_issuers.HANDOVER_S", 1800.0)
+        await machines.start("hub")
+        await until(lambda: bytes.fromhex(issuer) in machines.control("hub").policy_store.record.revoked)
 
 
 @pytest.mark.slow

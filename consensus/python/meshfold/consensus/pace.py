@@ -28,21 +28,29 @@ class Pace:
 
     def __init__(self, timing: RaftTiming) -> None:
         self._timing = timing
-        self._delays: deque[tuple[int, int]] = deque(maxlen=DELAYS_MAX)
+        self._delays: deque[tuple[int, int]] = deque()
+        #: the longest of them, longest first
+        self._worst: list[int] = []
 
     def note(self, delay_ns: int, now_ns: int) -> None:
         """Record how much later than on an idle machine something happened."""
         while self._delays and self._delays[0][0] < now_ns - MEMORY_NS:
-            self._delays.popleft()
+            self._forget_oldest()
         # Shorter delays fit into the smallest timeout and change nothing.
         if delay_ns * PATIENCE > self._timing.election_ns // 4:
+            if len(self._delays) == DELAYS_MAX:
+                self._forget_oldest()
             self._delays.append((now_ns, delay_ns))
+            self._worst = heapq.nlargest(HICCUPS + 1, (*self._worst, delay_ns))
+
+    def _forget_oldest(self) -> None:
+        if self._delays.popleft()[1] in self._worst:
+            self._worst = heapq.nlargest(HICCUPS + 1, (delay_ns for _, delay_ns in self._delays))
 
     @property
     def election_ticks(self) -> int:
         """The smallest election timeout at the moment, in ticks."""
-        worst = heapq.nlargest(HICCUPS + 1, (delay_ns for _, delay_ns in self._delays))
-        usual_ns = worst[HICCUPS] if len(worst) > HICCUPS else 0
+        usual_ns = self._worst[HICCUPS] if len(self._worst) > HICCUPS else 0
         timing = self._timing
         ticks = PATIENCE * (timing.tick_ns + usual_ns) // timing.tick_ns
         return min(max(ticks, timing.election_ticks), timing.election_ticks_max)

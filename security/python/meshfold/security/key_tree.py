@@ -151,25 +151,24 @@ class KeyTree:
         """Return every key that the grants include, for the current and the announced epochs."""
         found: dict[Slot, bytes] = {}
         derived: dict[Slot, bytes] = {}
-        for grant in grants:
-            for capability in grant.capabilities:
-                if not capability.actions & KEYED:
-                    continue
-                classes = {
-                    key_class
-                    for action, held in _ACTION_CLASSES.items()
-                    if capability.actions & action
-                    for key_class in held
-                }
-                path = path_of(capability.pattern)
-                current = epochs.vector(path, now_ms)
-                if len(path) < DEPTH or not epochs.outside(path):
-                    for from_ms, vector in epochs.timeline(path):
-                        if vector == current or from_ms > now_ms:
-                            for key_class in classes:
-                                slot = key_class, path, vector
-                                found[slot] = self._derive_once(slot, derived)
-                self._outside_entries(found, capability.pattern, classes, epochs, now_ms)
+        for capability in dict.fromkeys(one for grant in grants for one in grant.capabilities):
+            if not capability.actions & KEYED:
+                continue
+            classes = {
+                key_class
+                for action, held in _ACTION_CLASSES.items()
+                if capability.actions & action
+                for key_class in held
+            }
+            path = path_of(capability.pattern)
+            current = epochs.vector(path, now_ms)
+            if len(path) < DEPTH or not epochs.outside(path):
+                for from_ms, vector in epochs.timeline(path):
+                    if vector == current or from_ms > now_ms:
+                        for key_class in classes:
+                            slot = key_class, path, vector
+                            found[slot] = self._derive_once(slot, derived)
+            self._outside_entries(found, capability.pattern, classes, epochs, now_ms)
         return found
 
     def _derive_once(self, slot: Slot, derived: dict[Slot, bytes]) -> bytes:

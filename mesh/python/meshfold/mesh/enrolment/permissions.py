@@ -39,7 +39,7 @@ def permissions(
         subjects.node("q", identity.tag),
         subjects.every("p"),
     }
-    capabilities = [capability for grant in grants for capability in grant.capabilities]
+    capabilities = {capability for grant in grants for capability in grant.capabilities}
     for capability in capabilities:
         if capability.actions & Action.OWN:
             publish.add(subjects.pattern("sp", capability.pattern, own_site=False))

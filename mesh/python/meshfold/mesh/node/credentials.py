@@ -240,7 +240,8 @@ class Credentials:
         self._policy_sync.install(bytes.fromhex(document["packet"]))
         now_ms = runtime.clock.now_ms()
         renewed = self._apply_identities(document)
-        grants = [Grant.parse(bytes.fromhex(raw)) for raw in document["grants"]]
+        held = {grant.raw for grant in runtime.grants.values()}
+        grants = [Grant.parse(raw) for raw in map(bytes.fromhex, document["grants"]) if raw not in held]
         fresh = [
             grant
             for grant in grants

@@ -8,6 +8,7 @@ recognise its old identity by the log.
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Final
 
 from meshfold.mesh.enrolment.local_enrolment import operator_of
@@ -22,6 +23,8 @@ __all__ = ("FormerIssuers", "copies_of")
 
 #: Prefix of the log keys that have the copy of a grant, before the hash of the original.
 COPIES: Final = "grant-copy/"
+#: The log key with the seconds that have counted for each former issuer. So neither a restart nor a new voter begins anew.
+SERVED_KEY: Final = "voters/handover"
 #: Seconds in which running nodes fetch new credentials.
 HANDOVER_S: Final = 60.0
 
@@ -49,7 +52,7 @@ class FormerIssuers:
         self._control = control
         self._revoking = revoking
         #: for each former issuer, the seconds in which its nodes could fetch new credentials
-        self._served_s: dict[bytes, float] = {}
+        self._served_s: dict[str, float] = {}
         self._checked_s = runtime.loop.time()
 
     async def copy_grants(self, issuer: IssuerCertificate) -> None:
@@ -87,18 +90,33 @@ class FormerIssuers:
                 await log.put(RENEWABLE + copy.hash.hex(), b"")
             await log.put(GRANTS + copy.hash.hex(), copy.raw)
 
+    def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:
+        """Nodes get their copies only from a leader, and only after the removal is finished. Later changes do not delay that."""
+        log, now_s = self._control.log, self._runtime.loop.time()
+        step_s = now_s - self._checked_s if log.status().leader is not None else 0.0
+        counted = {name: seconds + step_s for name, seconds in self._served_s.items()}
+        self._checked_s = now_s
+        self._served_s = {
+            name: max(counted.get(name, 0.0), logged.get(name, 0.0))
+            for name in (one.identity_pub.hex() for one in former)
+            if name in counted or name in logged or NEXT_KEY not in log.state.values
+        }
+
     async def revoke_due(self) -> None:
         """Revoke the issuers whose time is over, if this voter leads. Call it regularly at every voter."""
         known, store, log = self._runtime.known_voters, self._control.policy_store, self._control.log
-        before_s, self._checked_s = self._checked_s, self._runtime.loop.time()
-        # Nodes get their copies only from a leader that has finished the change.
-        serves = log.status().leader is not None and NEXT_KEY not in log.state.values
-        step_s, former = self._checked_s - before_s if serves else 0.0, known.former_issuers()
-        self._served_s = {
-            one.identity_pub: self._served_s.get(one.identity_pub, -step_s) + step_s for one in former
-        }
-        due = [one for one in former if self._served_s[one.identity_pub] >= HANDOVER_S]
-        if not due or not self._control.leads:
+        former, saved = known.former_issuers(), log.state.values.get(SERVED_KEY)
+        logged: dict[str, float] = json.loads(saved.value) if saved is not None else {}
+        self._count_time(former, logged)
+        if not self._control.leads:
+            return
+        if self._served_s != logged:
+            # A new leader may not have applied the last value yet.
+            version = saved.version if saved is not None else 0
+            await log.compare_and_set(SERVED_KEY, json.dumps(self._served_s).encode(), version)
+        over = {name for name, seconds in self._served_s.items() if seconds >= HANDOVER_S}
+        due = [one for one in former if one.identity_pub.hex() in over]
+        if not due:
             return
         await store.lead()
         due = [one for one in due if not known.has_issuer(one.identity_pub)]

@@ -110,7 +110,8 @@ class GrantHandlers:
         :raises FrameRejected: with reason `pop` if it does not prove that it holds its key
         """
         runtime = self._runtime
-        grants = [Grant.parse(bytes.fromhex(raw)) for raw in args.get("grants", [])]
+        known = {grant.raw: grant for grant in self._book.grants_of(sender.tag)}
+        grants = [known.get(raw) or Grant.parse(raw) for raw in map(bytes.fromhex, args.get("grants", []))]
         refused, shown = "", []
         for grant in grants:
             try:
