@@ -40,6 +40,7 @@ from meshfold.mesh.cli.trace import find_spans
 from meshfold.mesh.context import Context
 from meshfold.mesh.durable import Retention
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.durable.writer import CONFIRM_S
 from meshfold.mesh.enrolment.link_grants import carries
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.sites import LinkFolder, Rules
@@ -162,7 +163,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         await store(edge, latest, [b"replaced", last])
         async with asyncio.timeout(WAIT_S):
             while not await has_only_snapshots():  # noqa: ASYNC110 - it depends on the voter
-                await asyncio.sleep(0.5)
+                await asyncio.sleep(CONFIRM_S)
         async with end(bergen, oslo), bergen.node("panel") as panel:
             assert [blobs.index(one.value) for one in await arrivals(bergen, 6, BLOBS)] == [5, 4, 3, 2, 1, 0]
             await latest.reached("replicated", WAIT_S)
