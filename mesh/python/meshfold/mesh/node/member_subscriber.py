@@ -80,7 +80,9 @@ class MemberSubscriber:
             record = b64decode(answer["changes"])
         except (KeyError, TypeError, ValueError):
             raise FrameRejected("format", "an answer without the member list") from None
-        complete = self._list.apply(Changes.verified(record, self._runtime.voters_by_tag))
+        voters = self._runtime.voters_by_tag
+        # The voter may have been removed while it answered.
+        complete = record[:8] in voters and self._list.apply(Changes.verified(record, voters))
         self._voter = record[:8] if complete else b""
         return complete
 
