@@ -15,7 +15,7 @@ from typing import Any
 
 NODE, PODS, SERVICES = "10.244.0.1", "10.244.0.0/24", "10.96.0.0/24"
 PAUSE = "docker.io/meshfold-test/pause:1"
-VOLUMES = 24
+VOLUMES = 32
 WAIT_S = 420
 
 

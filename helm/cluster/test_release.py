@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
+import shlex
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +111,29 @@ def remove_everything() -> None:
 def restart(what: str) -> None:
     run("kubectl", "rollout", "restart", what)
     run("kubectl", "rollout", "status", what, TIMEOUT)
+
+
+def test_the_installation_of_the_guide_works_as_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guide = (HERE.parents[1] / "docs/guide/kubernetes.md").read_text().split("## ")[1]
+    pushed = f"registry.example/meshfold:{version('meshfold')}"
+    run("ctr", "--namespace=k8s.io", "images", "tag", f"docker.io/{IMAGE}", pushed)
+    monkeypatch.chdir(tmp_path)
+    Path("helm").symlink_to(CHART.parent)
+    Path("values.yaml").write_text(guide.split("```yaml")[1].split("```")[0])
+    try:
+        *commands, status = map(shlex.split, re.findall(r"^\$ (.*)$", guide, re.MULTILINE))
+        for command in commands:
+            run(*command)
+        shown = eventually(lambda: run(*status))
+        assert (
+            re.search(r"voters voter-\S+, voter-\S+, voter-", shown)
+            and "sensors-" in shown
+            and "readers-" in shown
+        )
+    finally:
+        run("kubectl", "delete", "namespace", "plant", TIMEOUT)
 
 
 def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:

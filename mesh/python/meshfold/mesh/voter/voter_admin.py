@@ -222,7 +222,9 @@ class VoterAdmin:
         raw = bytes.fromhex((await self._voter_client.ask("member", {"name": name}, ASK_S))["identity"])
         if not raw:
             raise ConfigError(
-                f"no member named {name!r}", fix=f"let it join first: meshfold invite {name}", item=name
+                f"no member named {name!r}",
+                fix=f"invite it with `meshfold invite {name}`, and wait until `meshfold status` lists it",
+                item=name,
             )
         member = self._runtime.directory.admit(raw)
         if member.name != name:
@@ -239,7 +241,7 @@ class VoterAdmin:
             silent = ", ".join(one.name for one in voters if one.tag not in states)
             raise ConfigError(
                 f"refused: only {len(states)} of the {len(voters)} future voters would respond, which is no majority",
-                fix=f"start {silent}; or if a voter is lost, remove that one first",
+                fix=f"start {silent}, and wait until `meshfold status` lists them; or if a voter is lost, remove that one first",
                 item="voters",
             )
         return states
