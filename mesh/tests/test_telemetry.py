@@ -227,7 +227,10 @@ def test_the_variables_of_the_exporter_hold(monkeypatch: pytest.MonkeyPatch) -> 
         assert sink.headers["authorization"] == "Bearer letmein"
 
 
-def test_a_producer_that_samples_everything_costs_its_readers_a_bounded_number_of_spans() -> None:
+def test_a_producer_that_samples_everything_costs_its_readers_a_bounded_number_of_spans(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.telemetry.recorder.FLUSH_S", 100.0)
     with OtlpSink() as sink:
         flood = Graph(name="edge")
         Tracing(flood).start()
