@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from meshfold.core.actors import Actor, In, Network, Out, Retry, Tick
 from meshfold.core.actors.actor import Run
 from meshfold.core.actors.runtime import processes
 from meshfold.core.actors.runtime.step import LocalStep
-from sample_actors import Fragile, feed, reported, results, unexplained, until
+from sample_actors import POLL_S, Fragile, feed, reported, results, unexplained, until
 
 
 @pytest.fixture
@@ -121,6 +122,7 @@ def test_r14_results_of_a_process_are_settled_together_and_wait_for_no_later_tic
     def count(step: LocalStep, ticks: list[Tick[Any]]) -> None:
         sizes.append(len(ticks))
         commit_all(step, ticks)
+        time.sleep(POLL_S)  # so that the process gets ahead, also on one core
 
     monkeypatch.setattr(LocalStep, "commit_all", count)
     monkeypatch.setattr(processes, "_BATCH_S", 60.0)
