@@ -245,6 +245,8 @@ async def test_s7_block_holds_the_publisher_up_and_reject_refuses_it(mesh: Local
             target=edge.graph.publish_many, args=(NUMBERS, list(range(more))), daemon=True
         )
         publisher.start()
+        # The publisher may also block before the reader's credit is used, and then go on.
+        await until(lambda: out(edge)["offered"] >= TAP_EVENTS_MAX + 4096)
         await until(lambda: edge.graph.flow.snapshot(NUMBERS).blocked_senders == 1)
         assert out(edge)["pending"] == TAP_EVENTS_MAX
         with pytest.raises(WouldBlock):

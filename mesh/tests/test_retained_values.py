@@ -86,6 +86,28 @@ async def test_a_value_larger_than_a_message_arrives_whole(mesh: LocalMesh) -> N
         assert {event.key: event.value for event in seen} == pictures
 
 
+async def test_lost_first_events_count_only_for_a_reader_that_was_there_before(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as late, mesh.node("panel") as panel:
+        bridge: Any = panel.read(STATE)
+        await until(lambda: bridge._subscribed_ms)
+        bridge._subscribed_ms -= 60_000
+        bridge.pause()
+        async with mesh.node("edge") as edge:
+            sender: Any = await edge.share(STATE).ready(WAIT_S)
+            monkeypatch.setattr(sender, "_publish", lambda *_: None)
+            edge.graph.publish_many(STATE, range(17))
+            await until(lambda: sender.next_seq == 18)
+            bridge.unpause()
+            await bridge.ready(WAIT_S)
+            (row,) = bridge.flow("panel")
+            # The last one came as the retained value.
+            assert (row["offered"], row["dropped"], row["unexplained"]) == (16, {"link_loss": 16}, 0)
+            assert bridge.counters["dropped"] == {"link_loss": 16}
+            assert not (await late.read(STATE).ready(WAIT_S)).counters["dropped"]
+
+
 async def test_an_owner_that_restarted_has_its_values_again_when_it_publishes_them(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("panel") as panel:
         async with mesh.node("edge") as edge:

@@ -41,3 +41,9 @@ async def test_status_says_when_the_leader_cannot_list_the_elections(
     async with mesh.node("hub"), mesh.node("operator") as operator:
         monkeypatch.setattr("meshfold.consensus.Elections.all", late)
         assert "leaders of elections are unknown" in str((await _status(operator))["problems"])
+
+
+def test_status_says_when_the_holder_of_a_lease_does_not_answer() -> None:
+    groups = [{"group": "line", "kind": "election", "leader": "edge", "term": 7}]
+    document = {"mesh": "plant", "nodes": [], "groups": groups, "problems": [], "silent": []}
+    assert "leader edge (does not answer;" in screen_of(document, 200, 50)[1]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Literal
@@ -84,6 +85,9 @@ class IncomingBridge(Bridge):
         #: events of frames whose key never arrived
         self._epoch_unknown = 0
         self._unknown_tails: dict[Producer, int] = {}
+        #: the first events of producers that began while this bridge was reading, as far as they never arrived
+        self._lost_heads: dict[Producer, int] = {}
+        self._subscribed_ms = 0
         self._checkpoints: dict[Producer, Checkpoint] = {}
         #: producers whose checkpoint covers frames that wait for their key
         self._recounts: dict[Producer, asyncio.TimerHandle] = {}
@@ -110,7 +114,7 @@ class IncomingBridge(Bridge):
         )
         self._catch_up = CatchUp(
             route.text,
-            fetch=lambda producer, after: retained.fetch(producer, route.address, form, after),
+            fetch=partial(self._fetch, retained),
             push_retained=self._push_retained,
             push=self._push,
             on_following=self._check_ready,
@@ -121,7 +125,17 @@ class IncomingBridge(Bridge):
     async def _subscribe(self) -> None:
         subject = self._runtime.subjects.route_any_site(self.form, self.route.addr)
         self._subscription = await self._runtime.transport.subscribe(subject, self._on_arrival)
+        self._subscribed_ms = self._clock.mono_ms()
         self._catch_up.subscribed()
+
+    async def _fetch(self, client: RetainedClient, owner: bytes, after: int) -> Retained:
+        """Fetch retained values. Their `began` is kept only if the first frame should have arrived here."""
+        reading_ms = self._clock.mono_ms() - self._subscribed_ms
+        found = await client.fetch(owner, self.route.address, self.form, after)
+        # Metadata is sent only after a reader has asked for it.
+        if found.began is not None and (found.began[1] >= reading_ms or self.form == "m"):
+            found.began = None
+        return found
 
     async def _send_credit(self, credit: Credit) -> None:
         runtime = self._runtime
@@ -267,6 +281,10 @@ class IncomingBridge(Bridge):
             next_seq=next_seq,
             taints=(*self._taints, *taints),
         )
+        if found.began is not None:
+            first, attach = found.began[0], self.inlet.attach_seq(*producer)
+            fetched = sum(first <= event.seq < attach for event in events)
+            self._lost_heads.setdefault(producer, max(0, attach - first - fetched))
 
     def _upcast(self, identity: bytes, payload: bytes | None) -> bytes | None:
         """Convert payloads of an older schema version. One that its upcaster refuses is counted, and has no value here."""
@@ -394,7 +412,8 @@ class IncomingBridge(Bridge):
 
     def _row(self, reader: str, producer: Producer, counters: Any, last_seq: int) -> dict[str, Any]:
         checkpoint = self._checkpoints.get(producer)
-        lost = dict(counters.dropped)
+        lost, head = dict(counters.dropped), self._lost_heads.get(producer, 0)
+        lost["link_loss"] = lost.get("link_loss", 0) + head
         offered, pending, published = counters.offered, counters.pending, counters.offered
         if checkpoint is not None and checkpoint.first_seq:
             attach = self.inlet.attach_seq(*producer)
@@ -408,6 +427,7 @@ class IncomingBridge(Bridge):
             keyless = max(0, checkpoint.sent_seq - last_seq) if producer in self._recounts else 0
             pending = min(checkpoint.pending + keyless, offered - have)
             lost = _with_reasons(lost, checkpoint.dropped, unseen=offered - have - pending)
+        offered += head
         unknown = min(lost.get("link_loss", 0), self._epoch_unknown)
         if unknown:
             lost["link_loss"] -= unknown
@@ -448,7 +468,7 @@ class IncomingBridge(Bridge):
         return {
             "frames": self._frames,
             "delivered": total.delivered,
-            "dropped": total.dropped,
+            "dropped": dict(Counter(total.dropped) + Counter(link_loss=sum(self._lost_heads.values()))),
             "held": self.inlet.held,
             "credit_words": self._credit.sent,
             "unanswered": self._catch_up.unanswered,

@@ -106,6 +106,8 @@ class OutgoingBridge(Bridge):
         self._checkpoint: Checkpoint | None = None
         self._closing = False
         self._first_seq = 0
+        #: when the first frame was sent; None before, and if it had to wait for a reader
+        self._first_ms: int | None = None
         self._frames = 0
         self._too_large = 0
         self._progress_ns = self._clock.mono_ns()
@@ -151,9 +153,11 @@ class OutgoingBridge(Bridge):
 
     async def _run(self) -> None:
         self._loop_thread = get_ident()
-        await self._prepare(self.route)
         if self._write_server is not None:
+            # Writers send their requests as soon as the route is announced.
+            await self._runtime.wait_for_login()
             await self._write_server.start()
+        await self._prepare(self.route)
         if self._credit is not None:
             await self._credit.start(self._on_credit)
         self._runtime.problems.clear(f"bridge {self.route.address}")
@@ -249,6 +253,7 @@ class OutgoingBridge(Bridge):
         self._alone = False
         if not self._first_seq:
             self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
+            self._first_ms = None if self.on_demand else self._clock.mono_ms()
         self._send(batch, stamp)
         self._sent_seq, self._next_seq, self._checkpoint = batch.last_seq, batch.last_seq + 1, None
         if self._credit is not None:
@@ -307,6 +312,10 @@ class OutgoingBridge(Bridge):
     def next_seq(self) -> int:
         """The first event that is still to be sent. A new reader has to fetch those before it."""
         return self._next_seq
+
+    def beginning(self) -> tuple[int, int] | None:
+        """The first number that was offered to readers, and how many ms ago."""
+        return None if self._first_ms is None else (self._first_seq, self._clock.mono_ms() - self._first_ms)
 
     def _sealed(self, batch: Any, stamp: int) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
         """The frames of a batch, one or several chunks, and a function that returns the frame for readers of metadata.

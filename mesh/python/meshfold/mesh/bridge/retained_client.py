@@ -62,6 +62,8 @@ class Retained:
     next_seq: int = 1
     #: in the order of their numbers
     events: list[RetainedEvent] = field(default_factory=list[RetainedEvent])
+    #: the first number that it sent live, and how many ms before its answer; None if that is unknown
+    began: tuple[int, int] | None = None
 
 
 @dataclass(slots=True)
@@ -93,6 +95,9 @@ class _Fetch:
         self.found.next_seq = max(1, int(row["next"]))
         if self.found.next_seq > SEQ_MAX or self.after > SEQ_MAX:
             raise FrameRejected("decode", "a retained value with a sequence number that is too large")
+        if row.get("began"):
+            first_seq, age_ms = map(int, row["began"])
+            self.found.began = max(1, first_seq), age_ms
         return not row["more"]
 
     def _add(self, seq: int, at: int, size: int, data: bytes) -> None:

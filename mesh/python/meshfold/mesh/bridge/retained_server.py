@@ -101,7 +101,8 @@ class RetainedServer:
             bridge.metadata_requested()
         page = self._page(sender, query, bridge, left) if bridge.sends_retained else _Page([], False, 0)
         schema = bridge.route.schema.id.hex()
-        return {"schema": schema, "parts": page.parts, "next": bridge.next_seq, "more": page.more}, page.size
+        row = {"schema": schema, "parts": page.parts, "next": bridge.next_seq, "more": page.more}
+        return row | {"began": bridge.beginning()}, page.size
 
     def _page(self, sender: Identity, query: _Query, bridge: OutgoingBridge, left: int) -> _Page:
         book, address, next_seq = self._runtime.book, bridge.route.addr, bridge.next_seq

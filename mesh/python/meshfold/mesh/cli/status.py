@@ -72,16 +72,18 @@ def _lines(document: dict[str, Any]) -> list[str]:
             + (f"  server {node['server'][:24]}" if clustered else "")
             for node in document["nodes"]
         ),
-        *(_group(group) for group in document["groups"]),
+        *(_group(group, {node["name"] for node in document["nodes"]}) for group in document["groups"]),
         *(f"problem: {problem}" for problem in document["problems"]),
         *unanswered(document["silent"]),
     ]
 
 
-def _group(group: dict[str, Any]) -> str:
+def _group(group: dict[str, Any], answering: set[str]) -> str:
     if "candidates" in group:
         return f"{group['group']}: leader unknown, waiting to lead: {', '.join(group['candidates'])}"
     leader = f"leader {group['leader']}" if group["leader"] is not None else "leader unknown"
+    if group.get("kind") == "election" and group["leader"] not in (None, *answering):
+        leader += " (does not answer; it leads until its lease ends)"
     voters = group.get("voters", ())
     return f"{group['group']}: {leader}, term {group['term']}" + (
         f", voters {', '.join(voters)}" if len(voters) > 1 else ""
