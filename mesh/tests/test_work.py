@@ -17,6 +17,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
+from meshfold.mesh.work.records import next_number
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
 from meshfold.security import Capability
@@ -84,6 +85,10 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
         hub.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) >= 2)
         assert [one.value for one in totals] == [1, 3]
+
+
+def test_commit_numbers_fit_63_bits_with_the_tokens_of_a_restored_mesh() -> None:
+    assert next_number(0, 1 << 50) < 1 << 63
 
 
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
