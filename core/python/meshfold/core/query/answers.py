@@ -129,7 +129,7 @@ def describe(features: Features, sight: Sight, q: ask.Describe) -> Keyed:
     """Yield the route, its readers, its writers and its taints."""
     r = visible(features.kernel, sight, q.route, Action.META_READ)
     yield "0", next(_route_rows(features, [r]))
-    parts: tuple[Handler, ...] = (buffer_stats, writers, taints)
+    parts: list[Handler] = [buffer_stats, writers, taints]
     for place, part in enumerate(parts, 1):
         yield from ((f"{place} {key}", row) for key, row in part(features, sight, q))
 
