@@ -68,9 +68,11 @@ def test_each_error_is_raised_and_a_test_expects_it(name: str) -> None:
 @pytest.mark.parametrize("kind", RESERVED)
 def test_each_reason_is_given_and_a_test_expects_it(kind: str) -> None:
     code, tests = sources()
-    # The state machines of actors have a key "entry", which is not a reason.
+    # The state machines of actors have a key "entry", and the problems of a link a key "relay". They are not reasons.
     tests = {
-        path: text for path, text in tests.items() if path.stem not in ("reflow_exports", "template_cases")
+        path: text
+        for path, text in tests.items()
+        if path.stem not in ("reflow_exports", "template_cases", "test_site_paths")
     }
     missing = []
     for reason in reasons(kind):

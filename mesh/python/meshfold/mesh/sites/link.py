@@ -233,7 +233,7 @@ class _Link:
             self._keep(
                 "server", partial(serve, self._folder.path, listen, f"{self._ours.rpartition('.')[0]}.>")
             )
-        self._keep("the relay", partial(self._connect, url, login))
+        self._keep("relay", partial(self._connect, url, login))
         self._keep("store", self._check_store, self._rules.interval_s)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
@@ -270,12 +270,12 @@ class _Link:
             working()
             while True:
                 await asyncio.sleep(RETRY_S)
-                self._note("the relay", self._relay_problem(transport))
+                self._note("relay", self._relay_problem(transport))
         except GrantDenied:
-            self._note("the relay", SUBJECTS_DENIED)
+            self._note("relay", SUBJECTS_DENIED)
         except TransportClosed as error:
             fix = "name a valid one with --relay-creds" if error.fields.get("login") else "does it run?"
-            self._note("the relay", f"{error.what}; {fix}")
+            self._note("relay", f"{error.what}; {fix}")
         finally:
             self._transport = None
             await transport.close()
