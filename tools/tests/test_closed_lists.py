@@ -68,12 +68,12 @@ def test_each_error_is_raised_and_a_test_expects_it(name: str) -> None:
 @pytest.mark.parametrize("kind", RESERVED)
 def test_each_reason_is_given_and_a_test_expects_it(kind: str) -> None:
     code, tests = sources()
-    # The state machines of actors have a key "entry", and the problems of a link a key "relay". They are not reasons.
+    # The state machines of actors have a key "entry", which is not a reason.
     tests = {
-        path: text
-        for path, text in tests.items()
-        if path.stem not in ("reflow_exports", "template_cases", "test_site_paths")
+        path: text for path, text in tests.items() if path.stem not in ("reflow_exports", "template_cases")
     }
+    # Neither is "relay" among the problems of a link.
+    tests = {path: text.replace('["problems"].get("relay"', "") for path, text in tests.items()}
     missing = []
     for reason in reasons(kind):
         camel = "".join(part.capitalize() for part in reason.split("_"))
