@@ -124,7 +124,7 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    relay, right, wrong = NatsBroker(tmp_path / "relay"), ("mflink.>",), ("other.>",)
+    relay, right, wrong = NatsBroker(tmp_path / "nats"), ("mflink.>",), ("other.>",)
 
     async def reports(login: Login | None, problem: str) -> None:
         async with end(oslo, bergen, login=login):
