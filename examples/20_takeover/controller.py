@@ -34,9 +34,9 @@ async def main(name: str) -> None:
         averages: deque[Event[float]] = deque(maxlen=1000)
         node.graph.observe(average, averages.append)
         node.graph.pipe(load).window(width=S, aggregate=mean()).into(average)
-        node.share(overload)
-        node.read(overload)
-        await node.read(load).ready()
+        for bridge in (node.share(overload), node.read(overload), node.read(load)):
+            await bridge.ready(60)
+        print("ready", flush=True)
         while True:
             try:
                 await publish_while_leading(node, averages)

@@ -19,7 +19,9 @@ def start(name: str) -> subprocess.Popen[bytes]:
         pass
     command = f"meshfold grant issue {name} line-7/> --action OWN --action META_READ --action PAYLOAD_OPEN"
     subprocess.run(command.split(), check=True, capture_output=True)
-    return subprocess.Popen([sys.executable, Path(__file__).with_name("controller.py"), name])
+    return subprocess.Popen(
+        [sys.executable, Path(__file__).with_name("controller.py"), name], stdout=subprocess.PIPE
+    )
 
 
 async def press(node: Node) -> None:
@@ -32,6 +34,8 @@ async def press(node: Node) -> None:
 async def watch(controllers: dict[str, subprocess.Popen[bytes]]) -> None:
     async with Node.open("press-1") as source, Node.open("panel") as panel:
         await source.share(load).ready()
+        for controller in controllers.values():
+            await asyncio.to_thread(controller.stdout.readline)  # it prints a line when it is ready
         seconds = panel.graph.stream(overload)
         await panel.read(overload).ready(30)
         pressing = asyncio.create_task(press(source))
