@@ -4,7 +4,6 @@ import asyncio
 import itertools
 import subprocess
 import sys
-from pathlib import Path
 
 from meshfold.core import Schema, route
 from meshfold.mesh import Node
@@ -19,9 +18,7 @@ def start(name: str) -> subprocess.Popen[bytes]:
         pass
     command = f"meshfold grant issue {name} line-7/> --action OWN --action META_READ --action PAYLOAD_OPEN"
     subprocess.run(command.split(), check=True, capture_output=True)
-    return subprocess.Popen(
-        [sys.executable, Path(__file__).with_name("controller.py"), name], stdout=subprocess.PIPE
-    )
+    return subprocess.Popen([sys.executable, f"{sys.path[0]}/controller.py", name], stdout=subprocess.PIPE)
 
 
 async def press(node: Node) -> None:

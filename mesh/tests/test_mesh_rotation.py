@@ -224,6 +224,26 @@ async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key
         assert (delivered(reader), lost(reader)) == (207, {})
 
 
+async def test_a_route_that_is_shared_before_its_key_arrives_waits_for_it(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        refused: list[object] = []
+
+        def without_key(*wanted: object) -> None:
+            refused.append(wanted)
+            raise KeyMissing("the key is late", because="epoch")
+
+        with monkeypatch.context() as patched:
+            patched.setattr(edge.session.runtime.keyring, "key_for", without_key)
+            await edge.share(FLOW).ready(WAIT_S)
+            await hub.read(FLOW).ready(WAIT_S)
+            edge.graph.publish_many(FLOW, range(5))
+            await until(lambda: refused)
+        await until(lambda: delivered(hub) == 5)
+        assert lost(hub) == {}
+
+
 async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

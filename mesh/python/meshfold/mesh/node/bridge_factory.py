@@ -80,8 +80,6 @@ class BridgeFactory:
         )
         runtime.require(Action.OWN, route)
         self._policy_sync.require_fresh()
-        if route.secrecy != "none" and not route.shreddable:
-            runtime.keyring.key_for("d", route.addr, runtime.clock.now_ms())
         bridge = OutgoingBridge(
             runtime,
             route,

@@ -241,7 +241,6 @@ class Node:
         :raises ConfigError: if `grace` is too short or too long
         :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
-        :raises KeyMissing: if the route's key has not arrived yet
         :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, or a bridge does not
             support the flow
         """
