@@ -10,7 +10,8 @@ import pytest
 from meshfold.core import Action, Event, Route, Schema, Taint, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
-from meshfold.mesh.bridge.catch_up import Producer
+from meshfold.mesh.bridge.catch_up import INCARNATIONS_MAX, Producer
+from meshfold.mesh.bridge.retained_client import Retained, RetainedClient
 from meshfold.mesh.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability, Caveat, CaveatKind
@@ -86,8 +87,42 @@ async def test_a_value_larger_than_a_message_arrives_whole(mesh: LocalMesh) -> N
         assert {event.key: event.value for event in seen} == pictures
 
 
-async def test_lost_first_events_count_only_for_a_reader_that_was_there_before(
+async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def two_events_ago(*_: object) -> Retained:
+        return Retained(producer.incarnation, next_seq=3, began=(1, -1))
+
+    monkeypatch.setattr(RetainedClient, "fetch", two_events_ago)
+    async with mesh.node("hub") as hub:
+        bridge: Any = hub.read(STATE)
+        for number in range(300):
+            producer = Producer(bytes(8), number.to_bytes(8))
+            bridge._catch_up.heartbeat(producer)
+            await until(lambda one=producer: bridge._catch_up.follows(one))
+        assert bridge.counters["dropped"] == {"link_loss": 600}
+        assert 0 < len(bridge._lost_heads) <= INCARNATIONS_MAX
+
+
+async def test_a_durable_route_sends_its_first_events_before_a_waiting_reader_asks(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.node.discovery.ASK_S", WAIT_S)
+    async with mesh.node("hub") as hub, mesh.node("panel") as panel:
+        bridge: Any = panel.read(STATE)
+        await until(lambda: hub.session.runtime.directory.users("d", STATE.address))
+        bridge.pause()
+        async with mesh.node("edge") as edge:
+            edge.share(STATE, contract="at_least_once")
+            edge.graph.publish_many(STATE, range(17))
+            sender = edge.session.bridges.outgoing[STATE.address]
+            await until(lambda: sender.next_seq == 18)
+            assert sender.counters["frames"]
+
+
+@pytest.mark.parametrize("on_demand", [False, True])
+async def test_lost_first_events_count_only_for_a_reader_that_was_there_before(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, on_demand: bool
 ) -> None:
     async with mesh.node("hub") as late, mesh.node("panel") as panel:
         bridge: Any = panel.read(STATE)
@@ -96,6 +131,7 @@ async def test_lost_first_events_count_only_for_a_reader_that_was_there_before(
         bridge.pause()
         async with mesh.node("edge") as edge:
             sender: Any = await edge.share(STATE).ready(WAIT_S)
+            sender.on_demand = on_demand
             monkeypatch.setattr(sender, "_publish", lambda *_: None)
             edge.graph.publish_many(STATE, range(17))
             await until(lambda: sender.next_seq == 18)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Literal
 
-from meshfold._native import wall_ns
+from meshfold._native import forget_producer, wall_ns
 from meshfold.core import Event, Route
 from meshfold.core.errors import (
     DecodeError,
@@ -43,6 +43,8 @@ __all__ = ("IncomingBridge",)
 
 #: Incarnations of one producer whose last checkpoint is kept.
 INCARNATIONS_MAX: Final = 64
+#: With more incarnations than this, those that have a successor are forgotten. An inlet refuses more than 256.
+TRACKED_MAX: Final = 192
 #: For this time after a producer was told our position, frames may arrive twice.
 REPEATED_MS: Final = 10_000
 #: On a quiet route, only every so many heartbeats look for the first local reader that limits producers. Each frame does, too.
@@ -87,6 +89,9 @@ class IncomingBridge(Bridge):
         self._unknown_tails: dict[Producer, int] = {}
         #: the first events of producers that began while this bridge was reading, as far as they never arrived
         self._lost_heads: dict[Producer, int] = {}
+        #: the events of incarnations that were forgotten
+        self._former_delivered = 0
+        self._former_dropped: Counter[str] = Counter()
         self._subscribed_ms = 0
         self._checkpoints: dict[Producer, Checkpoint] = {}
         #: producers whose checkpoint covers frames that wait for their key
@@ -130,12 +135,24 @@ class IncomingBridge(Bridge):
 
     async def _fetch(self, client: RetainedClient, owner: bytes, after: int) -> Retained:
         """Fetch retained values. Their `began` is kept only if the first frame should have arrived here."""
+        self._make_room()
         reading_ms = self._clock.mono_ms() - self._subscribed_ms
         found = await client.fetch(owner, self.route.address, self.form, after)
         # Metadata is sent only after a reader has asked for it.
         if found.began is not None and (found.began[1] >= reading_ms or self.form == "m"):
             found.began = None
         return found
+
+    def _make_room(self) -> None:
+        """Forget the oldest incarnations, so that a producer may restart any number of times. Their events stay in `counters`."""
+        tracked = self.inlet.producers()
+        newest = {one.producer: one.incarnation for one in tracked}
+        former = [one for one in tracked if one.incarnation != newest[one.producer]]
+        for one in former[: max(0, len(tracked) - TRACKED_MAX)]:
+            producer = Producer(one.producer, one.incarnation)
+            self._former_delivered += one.counters.delivered
+            self._former_dropped.update(one.counters.dropped, link_loss=self._lost_heads.pop(producer, 0))
+            forget_producer(self._graph, self.route, *producer)
 
     async def _send_credit(self, credit: Credit) -> None:
         runtime = self._runtime
@@ -465,10 +482,11 @@ class IncomingBridge(Bridge):
         (messages sent), and `unanswered` queries for retained values.
         """
         total = sum_counters([producer.counters for producer in self.inlet.producers()])
+        heads = Counter(link_loss=sum(self._lost_heads.values()))
         return {
             "frames": self._frames,
-            "delivered": total.delivered,
-            "dropped": dict(Counter(total.dropped) + Counter(link_loss=sum(self._lost_heads.values()))),
+            "delivered": total.delivered + self._former_delivered,
+            "dropped": dict(Counter(total.dropped) + heads + self._former_dropped),
             "held": self.inlet.held,
             "credit_words": self._credit.sent,
             "unanswered": self._catch_up.unanswered,

@@ -83,7 +83,7 @@ class OutgoingBridge(Bridge):
         self._whole_subject = runtime.subjects.route("d", route.addr)
         self._meta_subject = runtime.subjects.route("m", route.addr)
         self._express = express
-        #: whether nothing is sent before a live reader has asked for the retained values, because the route is also stored
+        #: whether nothing is sent before a live reader is known, because the route is also stored
         self.on_demand = False
         #: whether a new reader first gets the values that the route retains
         self.sends_retained = True
@@ -106,7 +106,7 @@ class OutgoingBridge(Bridge):
         self._checkpoint: Checkpoint | None = None
         self._closing = False
         self._first_seq = 0
-        #: when the first frame was sent; None before, and if it had to wait for a reader
+        #: when the first events left the tap
         self._first_ms: int | None = None
         self._frames = 0
         self._too_large = 0
@@ -253,7 +253,7 @@ class OutgoingBridge(Bridge):
         self._alone = False
         if not self._first_seq:
             self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
-            self._first_ms = None if self.on_demand else self._clock.mono_ms()
+            self._first_ms = self._clock.mono_ms()
         self._send(batch, stamp)
         self._sent_seq, self._next_seq, self._checkpoint = batch.last_seq, batch.last_seq + 1, None
         if self._credit is not None:

@@ -112,6 +112,9 @@ class BridgeFactory:
         """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
         await self._runtime.wait_for_login()
         await self._discovery.announced()
+        bridge = self._bridges.outgoing.get(route.address)
+        if bridge is not None and bridge.on_demand and self._contacts.has_reader(route.address):
+            bridge.on_demand = False
         if self._misses_own_keys(route):
             await self._voter_client.ask("key_declare", {"route": route.address}, DECLARE_S)
 

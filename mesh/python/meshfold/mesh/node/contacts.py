@@ -175,6 +175,12 @@ class Contacts:
         addresses = {use.address for use in uses}
         return self._cut(heartbeat, [one for one in heartbeat.routes if one.address in addresses], [])
 
+    def has_reader(self, address: str) -> bool:
+        """Whether a node reads the events of a route live, as it has said itself or the voters have."""
+        wanted = RouteUse("d", address)
+        introduced = any(wanted in uses for uses in self.introduced.values())
+        return introduced or bool(self._runtime.directory.users("d", address))
+
     def wants_metadata(self, address: str) -> bool:
         """Whether a living node reads the metadata of a route without its payloads."""
         if self._runtime.directory.users("m", address):
