@@ -22,6 +22,7 @@ from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.cli.voters import ask_voters
 from meshfold.mesh.flow_totals import totals_of
 from meshfold.mesh.local import LocalMesh
+from storing import COUNTS
 from waiting import WAIT_S, until
 
 counts, secret = (route("hub", "line", name, schema=Schema.int()) for name in ("counts", "secret"))
@@ -109,6 +110,18 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
                 assert (await values(lambda found: found["latest"]))["latest"][0]["value"] == str(2**60 + 1)
                 assert (await admin.post(revoke)).status_code == 200
                 await values(lambda found: "error" in found)
+
+
+@pytest.mark.slow
+async def test_a_page_shows_the_stored_values_of_an_owner_that_is_down(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"):
+        async with mesh.node("edge") as edge:
+            shared = edge.share(COUNTS, contract="at_least_once")
+            edge.graph.publish_many(COUNTS, range(500), keys=[str(at) for at in range(500)])
+            await shared.reached("durable", WAIT_S)
+        async with console(mesh, "operator") as (client, _, _), feed(client, "route", COUNTS.text) as values:
+            first = await values(bool)
+            assert (first["keys"], first["latest"][0]["value"]) == (500, "499")
 
 
 async def test_a_route_is_read_only_while_a_page_shows_it(mesh: LocalMesh) -> None:

@@ -20,7 +20,7 @@ def totals_of(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     running: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for row in rows:
         rates[row["route"]] = row["rate_hz"]
-        if not row["ended"]:
+        if row["producer_name"] and not row["ended"]:
             running[row["route"]][row["producer_name"]] += row["pending"]
     producers: dict[str, dict[str, float]] = {}
     for route, pending in running.items():

@@ -210,7 +210,7 @@ def flow(call: Call) -> None:
             f" + dropped {_dropped(row['dropped'])} + pending {row['pending']}"
             + (f"  unknown tail up to {row['unknown_tail']}" if row["unknown_tail"] else "")
             + (f"  in task {row['task']}" if "task" in row else "")
-            + (_life(row) if lives[row["route"], row["reader"]] > 1 else "")
+            + (_life(row) if row["incarnation"] and lives[row["route"], row["reader"]] > 1 else "")
             for row in found["routes"]
         ]
         silent = found["silent"]

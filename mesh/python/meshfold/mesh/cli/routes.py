@@ -11,17 +11,21 @@ from itertools import groupby
 from typing import Annotated, Any
 
 import typer
-from meshfold.core import Address, Route, Schema, event_document
+from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.flow_totals import reader_of, totals_of
 
-__all__ = ("app", "find_route")
+__all__ = ("LOAD_S", "app", "find_route")
 
 #: Schemas of a new route made by `route publish`. JSON has no bytes.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
 ASK_S = 3.0
+#: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
+SEARCH_BYTES_MAX = 2 * 1024 * 1024
+#: Seconds to wait for stored values.
+LOAD_S = 30.0
 LINE_CHARS_MAX = 1024 * 1024
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
 app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
@@ -44,42 +48,40 @@ async def _catalog(node: Any) -> dict[str, Any]:
 
 
 async def _find(node: Any, text: str) -> dict[str, Any]:
-    address = Address.parse(text).text
+    """A route as its owner describes it. A durable route is also found while the owner is offline."""
+    address = Address.parse(text)
     catalog = await _catalog(node)
     for row in catalog["routes"]:
-        if row["address"] == address:
+        if row["address"] == address.text:
             return dict(row)
-    raise not_found(f"route {text}", catalog["silent"], "`meshfold route ls` lists them")
-
-
-async def _stored(node: Any, text: str) -> dict[str, Any]:
-    """What the voters know of a durable route; nothing of another route, or if they do not say."""
-    try:
-        return dict(await node.session.voter_client.ask_once("durable_state", {"route": text}, ASK_S))
-    except MeshfoldError:
-        return {}
-
-
-async def _describe(node: Any, text: str) -> dict[str, Any]:
-    """A route as its owner describes it, and its store. A durable route is also found while the owner is offline."""
-    address, state = Address.parse(text), await _stored(node, text)
-    if not state:
-        return await _find(node, text)
-    offline = {
+    if not (state := await _stored(node, text)):
+        raise not_found(f"route {text}", catalog["silent"], "`meshfold route ls` lists them")
+    return {
         "route": address.short,
         "address": address.text,
         "schema": state["schema"],
         "secrecy": state["secrecy"],
         "node": None,
+        "owners": {},
     }
-    rows = (row for row in (await _catalog(node))["routes"] if row["address"] == address.text)
+
+
+async def _stored(node: Any, text: str) -> dict[str, Any]:
+    """What the voters know of a durable route; nothing of another route, or if they do not say."""
+    try:
+        async with asyncio.timeout(2 * ASK_S):
+            return dict(await node.session.voter_client.ask("durable_state", {"route": text}, ASK_S))
+    except (MeshfoldError, TimeoutError):
+        return {}
+
+
+async def _describe(node: Any, text: str) -> dict[str, Any]:
+    """A route and its store."""
+    row = await _find(node, text)
+    if not (state := await _stored(node, text)):
+        return row
     stored = {"events": state["events"], "size_bytes": state["size_bytes"]}
-    return {
-        **next(rows, offline),
-        "contract": state["contract"],
-        "keep": state["retention"],
-        "stored": stored,
-    }
+    return row | {"contract": state["contract"], "keep": state["retention"], "stored": stored}
 
 
 async def _with_readers(node: Any, text: str) -> dict[str, Any]:
@@ -106,10 +108,46 @@ def _route_lines(found: dict[str, Any]) -> list[str]:
     ]
 
 
-async def find_route(node: Any, text: str) -> Route[Any]:
-    """Return a route with the schema that its owner names."""
+async def find_route(node: Any, text: str) -> tuple[Route[Any], dict[str, Any]]:
+    """Return a route with the schema that its owner names, and the options of `Node.read` that give its current values."""
     row = await _find(node, text)
+    is_live = row["owners"] and row["published"] and row.get("live", True)
+    state = {} if is_live else await _stored(node, text)
+    return _route_of(row), _read_options(state) if state else {}
+
+
+def _route_of(row: dict[str, Any]) -> Route[Any]:
     return Route(Address.parse(row["address"]), Schema.from_descriptor(row["schema"]), row["secrecy"])
+
+
+def _read_options(state: dict[str, Any]) -> dict[str, Any]:
+    is_short = state["contract"] == "latest" or state["size_bytes"] <= SEARCH_BYTES_MAX
+    return {"contract": "latest"} if is_short else {"since": "last"}
+
+
+async def _latest_events(node: Any, text: str) -> list[dict[str, Any]]:
+    """The latest events at the owners; if they have none, in the store, or else at a node that reads the route."""
+
+    async def ask(*names: str) -> list[dict[str, Any]]:
+        answers = await asyncio.gather(*(node.query("latest", node=name, route=text) for name in names))
+        return [answer["event"] for answer in answers if answer["event"]]
+
+    row = await _find(node, text)
+    if events := await ask(*row["owners"]):
+        return events
+    try:
+        state = await node.session.voter_client.ask("durable_state", {"route": text}, ASK_S)
+    except MeshfoldError:
+        # Without the voters, nobody can say that there is no event.
+        if row["node"] and (events := await ask(row["node"])):
+            return events
+        raise
+    if not state:
+        return await ask(row["node"]) if row["node"] else []
+    route = _route_of(row)
+    node.session.runtime.require(Action.PAYLOAD_OPEN, route)
+    await node.read(route, **_read_options(state)).ready(LOAD_S)
+    return [event_document(event) for event in node.graph.latest_by_key(route).values()]
 
 
 @app.command("ls")
@@ -176,15 +214,9 @@ def latest(call: Call, route: RouteText) -> None:
     Example: meshfold route latest edge/host/memory --json
     """
     Address.parse(route)
-
-    async def work(node: Any) -> Any:
-        row = await _find(node, route)
-        asked = (node.query("latest", node=name, route=route) for name in row["owners"] or [row["node"]])
-        events = [answer["event"] for answer in await asyncio.gather(*asked) if answer["event"]]
-        return max(events, key=lambda event: event.get("time") or 0, default=None)
-
-    event = call.run(work)
-    call.emit(event, lambda found: [_line(found)] if found else ["no event yet"])
+    events = call.run(lambda node: _latest_events(node, route))
+    event = max(events, key=lambda event: (event.get("time") or 0, event["seq"]), default=None)
+    call.emit(event, lambda found: [_line(found)] if found else ["no event is retained or stored"])
     raise typer.Exit(0 if event else 1)
 
 
@@ -206,9 +238,11 @@ def watch(
     Address.parse(route)
 
     async def work(node: Any) -> None:
-        r = await find_route(node, route)
+        r, options = await find_route(node, route)
         stream = node.graph.stream(r)
-        node.read(r)
+        bridge = node.read(r, **options)
+        if options:
+            await bridge.ready(LOAD_S)
         seen = 0
         async for event in stream:
             document = event_document(event)
@@ -313,5 +347,5 @@ async def _outgoing(node: Any, address: Address, schema: str | None, first: Any)
     catalog = await _catalog(node)
     known = {row["address"]: row for row in catalog["routes"]}.get(address.text)
     if known is not None:
-        return Route(address, Schema.from_descriptor(known["schema"]), known["secrecy"])
+        return _route_of(known)
     return Route(address, Schema.of(SCHEMAS[schema] if schema else type(first)), "sealed")

@@ -51,11 +51,9 @@ def rows_of(
         row["rate_hz"] = round(found["rate_hz"], 2)
     read = {route for route, _ in rows}
     for node, vitals in after.items():
-        earlier = {
-            row["route"]: row for row in before.get(node, {}).get("bridges", ()) if row["dir"] == "out"
-        }
-        for bridge in vitals["bridges"]:
-            if bridge["dir"] == "out" and bridge["route"] not in read:
+        earlier = _outgoing(before.get(node, {}))
+        for bridge in _outgoing(vitals).values():
+            if bridge["route"] not in read:
                 row = rows.setdefault((bridge["route"], None), _empty(bridge["route"], None))
                 moved = bridge["events"] - earlier.get(bridge["route"], bridge)["events"]
                 row["published"] += bridge["events"] + bridge["pending"]
@@ -63,6 +61,13 @@ def rows_of(
                 row["lag"] = row["pending"]
                 row["rate_hz"] = round(row["rate_hz"] + max(0, moved) / seconds, 2)
     return list(rows.values())
+
+
+def _outgoing(vitals: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    """What a node sends, by route. An output of work has an outbox, but no bridge."""
+    stored = [row | {"pending": 0} for row in vitals.get("outboxes", ()) if "events" in row]
+    live = [row for row in vitals.get("bridges", ()) if row["dir"] == "out"]
+    return {row["route"]: row for row in (*stored, *live)}
 
 
 def _empty(route: str, reader: str | None) -> dict[str, Any]:

@@ -72,7 +72,8 @@ class Accounts:
             account.unknown_tail = unknown_tail
 
     def rows(self, reader: str, now_ns: int) -> list[dict[str, Any]]:
-        """Return the rows for the query `flow`."""
+        """Return the rows for the query `flow`. Before the first event there is one, without a producer."""
+        accounts = self._accounts or {(b"", b""): Account()}
         return [
             {
                 "route": self._route,
@@ -90,5 +91,5 @@ class Accounts:
                 "rate_hz": self.rate.rate_hz(now_ns),
                 "latency_ms": self.rate.latency_ms(),
             }
-            for (producer, incarnation), one in self._accounts.items()
+            for (producer, incarnation), one in accounts.items()
         ]

@@ -157,7 +157,8 @@ class DurableRead(Bridge):
 
     def flow(self, reader: str) -> list[dict[str, Any]]:
         """The accounting of the last incarnations, as far as this reader has come."""
-        return self._accounts.rows(reader, self._runtime.clock.mono_ns())
+        rows = self._accounts.rows(reader, self._runtime.clock.mono_ns())
+        return [row for row in rows if row["producer"] or self._state != "closed"]
 
     @property
     def counters(self) -> dict[str, Any]:

@@ -63,7 +63,7 @@ class LatestRead(DurableRead):
             self._working()
             async for batch in follower:
                 try:
-                    if not await self._take(follower, batch):
+                    if not await self._take(follower, values.tasks.order(batch)):
                         return
                 except FrameRejected as error:
                     self._runtime.refusals.reject(error.reason, self.route.text)

@@ -8,7 +8,7 @@ import msgspec
 from meshfold.core.errors import DecodeError
 from meshfold.mesh.durable.messages import Anchor
 
-__all__ = ("TIMES", "Position", "Seen")
+__all__ = ("SOURCES_MAX", "TIMES", "Position", "Seen")
 
 #: Incarnations that a position remembers. Beyond that it forgets the one that has been silent longest.
 SOURCES_MAX: Final = 4096

@@ -140,7 +140,7 @@ class DurableRoutes:
         for output in self.committer.outputs:
             writer = output.writer if isinstance(output, DurableShare) else output
             if isinstance(writer, RouteWriter):
-                sums.setdefault(writer.route.text, Counter()).update(writer.counters)
+                sums.setdefault(writer.route.text, Counter()).update(writer.counters, events=writer.events)
         return [{"route": route, **counters} for route, counters in sums.items()]
 
     def merge(self, into: Route[Any], create: Callable[[], Bridge]) -> Bridge:

@@ -46,7 +46,8 @@ async def check_token(log: Source, follower: Follower, batch: StoredBatch) -> No
 async def load_values(runtime: Runtime, log: Source, follower: Follower) -> Values:
     """Read what is stored of a route. Raises as `Follower.next`."""
     values = Values(follower.position)
-    async for batch in follower.backlog():
+    async for stored in follower.backlog():
+        batch = values.tasks.order(stored)
         try:
             if batch.token > values.token:
                 await check_token(log, follower, batch)

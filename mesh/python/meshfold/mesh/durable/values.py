@@ -16,6 +16,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
 from meshfold.mesh.durable.follower import StoredBatch
 from meshfold.mesh.durable.position import Position
+from meshfold.mesh.durable.task_tokens import TaskTokens
 
 __all__ = ("FENCE", "Part", "Values")
 
@@ -85,6 +86,8 @@ class Values:
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
         self.token = 0
+        #: batches of a follower pass through it before they are applied
+        self.tasks = TaskTokens()
 
     def __iter__(self) -> Iterator[StoredBatch]:
         self._end_run()

@@ -57,6 +57,8 @@ class RouteWriter:
         self.route = route
         self.in_cut = in_cut
         self.staged: list[Row] = []
+        #: the events that were queued in this run
+        self.events = 0
         self.outbox = Outbox(committer.store, key, options.outbox_bytes, send_early=not in_cut)
         self.sender = Sender(
             log,
@@ -73,6 +75,7 @@ class RouteWriter:
     def add(self, frames: list[bytes], events: int = 0) -> None:
         """Queue the frames of a batch for the disk and the broker."""
         self.staged.append(self.outbox.add(frames, events, self._runtime.clock.now_ms()))
+        self.events += events
         self._committer.wake()
 
     async def append(self, batch: Batch, envelope: Envelope) -> None:

@@ -164,7 +164,7 @@ class NodeHandlers:
         return problems
 
     async def catalog(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `catalog`: the routes whose metadata the sender may read."""
+        """Answer `catalog`: the routes whose metadata the sender may read. Those that this node sends to plain readers are `live`."""
         graphs, specs = self._failover.graphs(), [term.spec for term in self._failover.terms()]
         read = {one.route.address for one in self._bridges.readers()}
         read.update(route.address for spec in specs for route in spec.inputs)
@@ -179,6 +179,7 @@ class NodeHandlers:
                 "schema_id": route.schema.id.hex(),
                 "secrecy": route.secrecy,
                 "direction": "share" if address in shared else "read" if address in read else "local",
+                "live": self._bridges.shared(address) is not None,
                 "published": sum(
                     graph.flow.published(own) for graph in graphs if (own := graph.flow.route(route.tag))
                 ),

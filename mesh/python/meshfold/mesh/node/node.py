@@ -289,7 +289,7 @@ class Node:
 
         :param contract: `at_least_once`, the default with `name` or `since`: after a crash, events that may be repeated are tainted
             DELIVERY_DUPLICATED. `effectively_once` saves the position with the operators' state and their output, and restores
-            that state. `latest` begins with the newest value of each key
+            that state. `latest` begins with the newest stored value of each key, whichever contract stored it
         :param name: saves the position in this node's folder; a reader with that name resumes there
         :param since: where a reader without a saved position begins: at the `first` (default) or `last` stored event, at the first
             one with at least this sequence number, or at what the broker stored from this time on

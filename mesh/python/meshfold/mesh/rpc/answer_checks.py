@@ -72,6 +72,7 @@ class _RouteRow(TypedDict):
     secrecy: str
     direction: Literal["local", "share", "read"]
     published: int
+    live: NotRequired[bool]
 
 
 class _Catalog(TypedDict):
@@ -190,6 +191,11 @@ class _Queue(TypedDict):
     route: str
 
 
+class _Outbox(TypedDict):
+    route: str
+    events: NotRequired[int]
+
+
 class _Vitals(TypedDict):
     node: str
     id: str
@@ -197,6 +203,7 @@ class _Vitals(TypedDict):
     members: list[_Member]
     bridges: list[_Bridge]
     queues: list[_Queue]
+    outboxes: NotRequired[list[_Outbox]]
     rejected: dict[str, int]
     spans: dict[str, int]
 
@@ -269,7 +276,7 @@ _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
 _ROWS: Final[dict[str, tuple[tuple[str, str], ...]]] = {
     "catalog": (("routes", "address"),),
     "flow": (("routes", "route"),),
-    "vitals": (("bridges", "route"), ("queues", "route")),
+    "vitals": (("bridges", "route"), ("queues", "route"), ("outboxes", "route")),
     "trace": (("spans", "route"),),
 }
 _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _READING}
@@ -293,8 +300,11 @@ def check_answer(command: str, document: dict[str, Any], sender: Identity, book:
             raise FrameRejected("grant", f"{sender.name} holds no grant for {named[:200]}")
         return document
     kept = {
-        name: [row for row in document[name] if _has_grant(book, sender, row[field], _needed(command, row))]
+        name: [
+            row for row in document[name] if _has_grant(book, sender, row[field], _needed(command, name, row))
+        ]
         for name, field in _ROWS.get(command, ())
+        if name in document
     }
     return {**document, **kept}
 
@@ -313,7 +323,9 @@ def check_form(command: str, document: Any, sender: str) -> None:
         _check_depth(document, sender)
 
 
-def _needed(command: str, row: Mapping[str, Any]) -> Iterable[Action]:
+def _needed(command: str, name: str, row: Mapping[str, Any]) -> Iterable[Action]:
+    if name == "outboxes":
+        return _OWNING
     if command == "flow":
         # A partition reads an inbox that it owns.
         return (*_READING, *_OWNING) if "task" in row else _READING

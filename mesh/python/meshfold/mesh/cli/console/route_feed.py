@@ -12,8 +12,9 @@ from typing import Any, Final
 import msgspec
 from meshfold.core import Action, Event, Route
 from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.bridge import Bridge
 from meshfold.mesh.cli.console.schedule import next_step
-from meshfold.mesh.cli.routes import find_route
+from meshfold.mesh.cli.routes import LOAD_S, find_route
 from meshfold.mesh.node import Node
 
 __all__ = ("RouteFeed",)
@@ -35,21 +36,26 @@ class RouteFeed:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._pages: Counter[str] = Counter()
+        #: how each of these routes is read; its first page decides
+        self._options: dict[str, dict[str, Any]] = {}
 
     async def __call__(self, text: str) -> AsyncGenerator[dict[str, Any]]:
         """Yield the latest value of each key, and the numbers in the events since the last update.
 
         :raises GrantDenied: as soon as no grant opens the route
         :raises ConfigError: if there is no such route
+        :raises MeshfoldError: as `Bridge.ready`, if the values have to come from the store
         """
-        route = await find_route(self._node, text)
+        route, options = await find_route(self._node, text)
         require, graph = self._node.session.runtime.require, self._node.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
-        async with self._reading(route):
+        async with self._reading(route, options) as bridge:
             with graph.stream(route, capacity=POINTS_MAX) as stream:
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
+                    if self._options[route.address]:
+                        await bridge.ready(LOAD_S)
                     latest = graph.latest_by_key(route)
                     yield {
                         "keys": len(latest),
@@ -60,15 +66,17 @@ class RouteFeed:
                     await next_step()
 
     @contextlib.asynccontextmanager
-    async def _reading(self, route: Route[Any]) -> AsyncGenerator[None]:
-        bridge = self._node.read(route)
+    async def _reading(self, route: Route[Any], options: dict[str, Any]) -> AsyncGenerator[Bridge]:
+        options = self._options.get(route.address, options)
+        bridge = self._node.read(route, **options)
+        self._options[route.address] = options
         self._pages[route.address] += 1
         try:
-            yield
+            yield bridge
         finally:
             self._pages[route.address] -= 1
             if not self._pages[route.address]:
-                del self._pages[route.address]
+                del self._pages[route.address], self._options[route.address]
                 await asyncio.shield(bridge.close())
 
 

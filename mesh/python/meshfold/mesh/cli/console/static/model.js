@@ -19,7 +19,7 @@ function digest(reader, flow) {
       route,
       reader,
       at: flow.at,
-      producers: [...new Set(rows.filter((row) => !row.ended).map((row) => row.producer_name))],
+      producers: [...new Set(rows.filter((row) => row.producer_name && !row.ended).map((row) => row.producer_name))],
       rate: rows[0].rate_hz,
       latency: rows[0].latency_ms,
       dropped: Object.fromEntries(dropped),

@@ -1,0 +1,102 @@
+"""What readers and commands show of routes that are stored without snapshots, such as the outputs of work."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from lying import command
+from meshfold.core import Graph, Route, Schema, route, value
+from meshfold.mesh import Node
+from meshfold.mesh.cli import routes
+from meshfold.mesh.durable import Origin, Retention
+from meshfold.mesh.local import LocalMesh
+from storing import COUNTS, collect, eventually, read_all, store, values
+from waiting import WAIT_S
+from working import LEASE_S, worker
+
+LOAD = route("hub", "press", "load", schema=Schema.int())
+ALARM = route("line", "press", "alarm", schema=Schema.bool())
+
+
+def watch_load(graph: Graph) -> None:
+    graph.pipe(LOAD).map(value > 90).into(ALARM)
+
+
+def board(node: Node, r: Route[Any]) -> dict[str | None, Any]:
+    return {key: event.value for key, event in node.graph.latest_by_key(r).items()}
+
+
+@pytest.mark.parametrize("partitioned", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
+    mesh: LocalMesh, partitioned: bool
+) -> None:
+    expected: dict[str | None, bool] = {}
+    async with mesh.node("hub") as hub:
+        hub.share(LOAD, contract="at_least_once")
+        hub.read(ALARM, contract="latest")
+        for name, load, keys in (("a", 99, "pqrstu"), ("b", 10, "pqr")):
+            async with worker(mesh, name) as node:
+                if partitioned:
+                    node.partitioned("alarm", route=LOAD, partitions=2, lease=LEASE_S)(watch_load)
+                else:
+                    node.singleton("alarm", lease=LEASE_S)(watch_load)
+                hub.graph.publish_many(LOAD, [load] * len(keys), keys=list(keys))
+                expected.update(dict.fromkeys(keys, load > 90))
+                await eventually(lambda: board(hub, ALARM) == expected)
+        events = await read_all(mesh, ALARM, contract="latest")
+        assert len(events) == 6 and {one.key: one.value for one in events} == expected
+
+
+async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        log, seen = edge.session.durable.log, collect(hub)
+        await log.declare(COUNTS, "effectively_once", Retention())
+        await hub.read(COUNTS, contract="latest").ready(WAIT_S)
+        for task, token in (("a", 9), ("a", 5), ("b", 2)):
+            origin = Origin.logical(task.encode(), token.to_bytes(8))
+            with Graph(producer=origin.producer, incarnation=origin.incarnation) as graph:
+                tap = graph.links.tap(COUNTS, own=True)
+                graph.publish(COUNTS, token, key=task)
+                batch = tap.drain(1, 1024)
+            assert batch is not None
+            await log.append(COUNTS, batch, origin=origin, token=token)
+        await eventually(lambda: 2 in values(seen))
+        assert values(seen) == values(await read_all(mesh, contract="latest")) == [9, 2]
+
+
+@pytest.mark.slow
+async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def latest() -> str:
+        return (await command(mesh, "route", "latest", COUNTS.text)).out
+
+    async with mesh.node("hub"):
+        async with mesh.node("edge") as edge:
+            shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+            assert await latest() == "no event is retained or stored\n"
+            await store(edge, shared, [6, 7])
+        assert await latest() == f"{COUNTS.text} #2 7\n"
+        async with mesh.node("edge") as edge, mesh.node("operator") as operator:
+            await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+            monkeypatch.setattr(routes, "SEARCH_BYTES_MAX", -1)
+            assert [one["value"] for one in await routes._latest_events(operator, COUNTS.text)] == [7]
+
+
+@pytest.mark.slow
+async def test_commands_show_an_output_without_readers_and_a_reader_without_events(mesh: LocalMesh) -> None:
+    async def rows(*words: str) -> list[tuple[str | None, int]]:
+        found = (await command(mesh, *words, "--json")).document["routes"]
+        return [(row["reader"], row["published"]) for row in found if row["route"] == ALARM.text]
+
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(LOAD, contract="at_least_once")
+        await a.singleton("alarm", lease=LEASE_S)(watch_load).ready(WAIT_S)
+        reader = await hub.read(ALARM, name="panel").ready(WAIT_S)
+        assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
+        await reader.close()
+        hub.graph.publish(LOAD, 99)
+        await eventually(lambda: any(row["entries"] for row in a.session.durable.figures()))
+        assert await rows("top") == [(None, 1)]
+        assert (
+            await command(mesh, "route", "watch", ALARM.text, "--count", "1")
+        ).out == f"{ALARM.text} #1 true\n"
