@@ -17,7 +17,8 @@ from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
-from meshfold.mesh.work.records import next_number
+from meshfold.mesh.work.journal import CHANGES_MAX
+from meshfold.mesh.work.records import TERM_COMMITS, commits_between, next_number
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
 from meshfold.security import Capability
@@ -89,6 +90,17 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
 
 def test_commit_numbers_fit_63_bits_with_the_tokens_of_a_restored_mesh() -> None:
     assert next_number(0, 1 << 50) < 1 << 63
+
+
+def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_term() -> None:
+    token = 1 << 47
+    before = number = next_number(0, token - 1)
+    for commits in range(1, 3 * TERM_COMMITS):
+        previous, number = number, next_number(number, token)
+        assert (commits_between(previous, number), commits_between(number, previous)) == (1, 0)
+        assert 1 <= commits_between(before, number) <= commits
+        snapshots = commits // (CHANGES_MAX + 1)
+        assert number < next_number(0, token + snapshots + 1)
 
 
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:

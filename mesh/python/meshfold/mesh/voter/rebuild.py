@@ -197,5 +197,7 @@ def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList) -> None:
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
     commands = [Command(Op.PUT, key, value) for key, value in values.items()]
     commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
-    for index, command in enumerate(commands, max(state.applied + INDEXES_SKIPPED, voters.issued_ms << 6)):
+    # Each earlier rebuild may have skipped ahead of the clock. The policy tells how many there were, even if this log is older.
+    by_clock = (voters.issued_ms << 6) + record.policy_epoch // POLICIES_SKIPPED * INDEXES_SKIPPED
+    for index, command in enumerate(commands, max(state.applied + INDEXES_SKIPPED, by_clock)):
         state.apply(index, command)

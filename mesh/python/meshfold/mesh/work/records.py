@@ -10,8 +10,8 @@ import msgspec
 __all__ = ("JournalState", "Output", "Record", "commits_between", "next_number")
 
 #: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of lost ones.
-#: A term may have more commits: tokens are indexes of the control log, which grows with each snapshot. After a restore a token has
-#: 47 bits, and the product must fit into 63.
+#: A term may have more commits: tokens are indexes of the control log, which gets an entry for each snapshot, and snapshots are
+#: far fewer commits apart. After restores a token has up to 49 bits, and the product must fit into 63.
 TERM_COMMITS: Final = 1 << 12
 
 
