@@ -22,8 +22,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 HANDBOOK = Path(__file__).parents[1] / "docs/operate"
 CONTEXT = "--context node/context.json"
-#: The last number of each host's address. The new host `d` takes the address of `a`.
-ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "edge": 9}
+#: The last number of each host's address. The new host `d` takes the address of `a`, and `e` that of `c`.
+ADDRESSES = {"a": 1, "b": 2, "c": 3, "d": 1, "e": 3, "edge": 9}
+REPLACES = {"d": "a", "e": "c"}
+ALL_REPLICAS = "3 replicas survive"
+STORE_ONE = """
+from meshfold.core import Schema, route
+
+async def app(node, stop):
+    counts = route("writer", "line", "counts", schema=Schema.int())
+    shared = node.share(counts, contract="at_least_once", keep_bytes=1 << 20)
+    node.graph.publish(counts, 1)
+    await shared.reached("durable", 90)
+    stop.set()
+"""
 
 
 def ip(command: str) -> None:
@@ -62,7 +74,7 @@ class Plant:
             )
             for command in (f"addr add 10.78.0.{number}/24 dev wire", "link set wire up", "link set lo up"):
                 ip(f"-n {space} {command}")
-            if name != "d":
+            if name not in REPLACES:
                 self.plug(name)
 
     def plug(self, host: str) -> None:
@@ -79,7 +91,7 @@ class Plant:
         """Run the commands of a page, or of one section. `on` replaces the host of all commands."""
         text = (HANDBOOK / page).read_text()
         text = text.split(f"## {section}\n")[1].split("\n## ")[0] if section else text
-        commands = re.findall(r"^([a-d])[$#] (.*)$", text, re.MULTILINE)
+        commands = re.findall(r"^([a-e])[$#] (.*)$", text, re.MULTILINE)
         assert commands
         for host, line in commands:
             self.run(on or host, line)
@@ -106,6 +118,8 @@ class Plant:
                 for unit in units:
                     self._systemctl(host, verb, unit)
             case ["meshfold", "service", "install", *options]:
+                if os.environ.get("MESHFOLD_TEST_PREVIOUS") and host in REPLACES:
+                    options.insert(0, f"--nats-name={REPLACES[host]}")
                 self._meshfold(machine, ["service", "install", "--out=.", "--user=root", *options])
             case ["meshfold", *arguments]:
                 self._meshfold(machine, arguments)
@@ -144,16 +158,25 @@ class Plant:
         self.run(host, f"meshfold key rotate edge/host/memory {CONTEXT}")
         self.run(host, f"meshfold route latest edge/host/memory {CONTEXT}")
 
+    def stores(self) -> None:
+        """Check that the servers store an event."""
+        edge = self.hosts["edge"]
+        (edge.folder / "store_one.py").write_text(STORE_ONE)
+        done = edge.meshfold(
+            "node", "run", "--dir=writer", "--token-file=writer.token", "--app=store_one:app"
+        )
+        assert done.returncode == 0, done.stderr
+
     def fill_disk(self) -> None:
         with suppress(OSError):
             (self._disk / "filler").write_bytes(bytes(65 << 20))
 
-    def doctor_says(self, words: str, meanwhile: Callable[[], object] = lambda: None) -> None:
+    def doctor_says(self, words: str, meanwhile: Callable[[], object] = lambda: None, on: str = "a") -> None:
         said = [""]
 
         def says() -> bool:
             meanwhile()
-            said[0] = self.hosts["a"].meshfold("doctor", *CONTEXT.split()).stdout
+            said[0] = self.hosts[on].meshfold("doctor", *CONTEXT.split()).stdout
             return words in said[0]
 
         wait_for(says, lambda: said[0])
@@ -200,7 +223,7 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     plant.works("a")
     plant.follow("recovery.md", "A wrong clock")
 
-    for lost, other in ("ab", "bc", "ca"):
+    for lost, other in ("ab", "bc"):
         plant.power_off(lost)
         plant.works(other)
         plant.plug(lost)
@@ -209,7 +232,17 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     plant.follow("maintenance.md", "Certificates and keys")
     plant.follow("recovery.md", "A lost NATS server")
 
-    for lost in "bc":
+    plant.run("a", f"meshfold invite writer --out ../edge/writer.token {CONTEXT}")
+    plant.stores()
+    plant.doctor_says(ALL_REPLICAS)
+    plant.power_off("c")
+    plant.works("a")
+    plant.doctor_says("only 2 of 3 replicas")
+    plant.plug("e")
+    plant.follow("recovery.md", "A lost host")
+    plant.doctor_says(ALL_REPLICAS)
+
+    for lost in "be":
         plant.power_off(lost)
     plant.follow("recovery.md", "A lost majority")
     plant.works("a")
@@ -227,3 +260,7 @@ def test_three_hosts_survive_the_loss_of_each_and_a_backup_is_restored_on_a_four
     plant.plug("b")
     plant.follow("backup.md", "Return to three voters")
     plant.works("b")
+    plant.plug("e")
+    plant.run("e", "systemctl start meshfold-nats")
+    plant.stores()
+    plant.doctor_says(ALL_REPLICAS, on="d")

@@ -189,3 +189,5 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     assert "NATS servers" in judge_store({}, {"error": "no leader", "down": True})[1]
     strong = store | {"replicas": 3, "config": {"sync_always": True, "strict": True}}
     assert judge_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""
+    for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
+        assert f"server {advice}, or a new one" in judge_store({}, strong | {"away": [name]})[1]

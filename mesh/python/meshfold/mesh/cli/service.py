@@ -29,6 +29,10 @@ def install(
     nats_config: Annotated[
         Path | None, typer.Option("--nats-config", help="also run a NATS server with this configuration")
     ] = None,
+    nats_name: Annotated[
+        str | None,
+        typer.Option("--nats-name", help="name of that server; by default its present name, or its address"),
+    ] = None,
     user: Annotated[str, typer.Option("--user", help="the user who runs them")] = "meshfold",
     name: Annotated[str, typer.Option("--unit", help="name of the node's unit")] = "meshfold",
     out: Annotated[Path, typer.Option("--out", help="folder for the units")] = Path("/etc/systemd/system"),
@@ -38,10 +42,16 @@ def install(
 
     Example: meshfold service install --dir /var/lib/meshfold/node -- --app sampler
     """
-    from meshfold.mesh.deploy.systemd import nats_unit, node_unit
+    from meshfold.mesh.deploy.systemd import nats_unit, node_unit, server_name
 
     if not re.fullmatch(r"[\w-]+", name, re.ASCII):
         raise ConfigError(f"{name!r} cannot be the name of a unit", fix="use a-z, 0-9 and -", item="--unit")
+    if nats_name is not None and not re.fullmatch(r"[\w.:-]+", nats_name, re.ASCII):
+        raise ConfigError(
+            f"{nats_name!r} cannot be the name of a server",
+            fix="use an address or a host name",
+            item="--nats-name",
+        )
     try:
         account = pwd.getpwnam(user)
     except KeyError:
@@ -49,7 +59,8 @@ def install(
     units = {f"{name}.service": node_unit(folder.absolute(), user, options or ())}
     with as_config_error("install the units"):
         if nats_config is not None:
-            units["meshfold-nats.service"] = nats_unit(nats_config.resolve(strict=True), user)
+            config, unit = nats_config.resolve(strict=True), "meshfold-nats.service"
+            units[unit] = nats_unit(config, user, nats_name or server_name(config, out / unit))
         if not folder.exists():
             folder.mkdir(mode=0o700, parents=True)
             os.chown(folder, account.pw_uid, account.pw_gid)

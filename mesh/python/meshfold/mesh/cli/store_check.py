@@ -55,14 +55,19 @@ async def _server_config(runtime: Runtime) -> dict[str, Any]:
 def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[str, str]:
     """Return what the store survives, and what should be changed, which is empty while no route is durable."""
     if "error" in store:
-        fix = "check that a voter and most of the NATS servers run" if store.get("down") else ""
-        return f"not available: {store['error']}", fix
+        fix = "check that a voter and most of the NATS servers run, or all of them if one has an empty disk"
+        return f"not available: {store['error']}", fix if store.get("down") else ""
     config, fixes = store.get("config", {}), list[str]()
     replicas = store.get("replicas") or (3 if server.get("cluster") else 1)
     parts = [f"{store['routes']} durable routes survive a crash of the server"]
     if away := store.get("away"):
         parts.append(f"only {replicas - len(away)} of {replicas} replicas are left")
-        fixes.append(f"start the NATS server {', '.join(away)}")
+        # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
+        which = "that is missing" if any(" " in name for name in away) else ", ".join(away)
+        fixes.append(
+            f"start the NATS server {which}, or a new one with its address and server name"
+            ' (see "A lost host" in docs/operate/recovery.md)'
+        )
     elif replicas >= 3:
         parts.append(f"{replicas} replicas survive the loss of {(replicas - 1) // 2} of their machines")
     else:

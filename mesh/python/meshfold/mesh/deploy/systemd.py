@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import sys
 from collections.abc import Sequence
@@ -14,12 +15,15 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.broker import BrokerAccounts, find_server
 from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
 from meshfold.mesh.enrolment.init_mesh import NATS_PORT
+from meshfold.mesh.transport.server_order import is_own_address
 
-__all__ = ("CLUSTER_OPTIONS", "cluster_config", "nats_unit", "node_unit")
+__all__ = ("CLUSTER_OPTIONS", "cluster_config", "nats_unit", "node_unit", "server_name")
 
 CLUSTER_PORT: Final = 6222
 #: With these pings, a server notices within seconds that another has lost power. The default takes over a minute.
 CLUSTER_OPTIONS: Final = '  name: meshfold\n  no_advertise: true\n  ping_interval: "2s"\n  ping_max: 3\n'
+#: Begins the line of a configuration that lists the addresses of its servers.
+_SERVERS: Final = "# Each server is named after its address: "
 _UNIT: Final = """\
 [Unit]
 Description={description}
@@ -73,8 +77,31 @@ def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
     )
 
 
-def nats_unit(config: Path, user: str) -> str:
-    """Return the unit of a NATS server that is named after its host. It lets clients move to another server before it stops.
+def server_name(config: Path, unit: Path) -> str:
+    """Return the name for the NATS server of this host: its address, or the host name if the configuration lists none.
+
+    JetStream assigns replicas to names. So a host with the address of a lost one gets its replicas, and an installed `unit` keeps its name.
+
+    :raises ConfigError: unless this host has exactly one of the addresses
+    :raises OSError: if a file cannot be read
+    """
+    if unit.exists() and (installed := re.search(r" --name (\S+)", unit.read_text(errors="replace"))):
+        return installed[1]
+    listed = re.search(f"{_SERVERS}(.*)", config.read_text(errors="replace"))
+    if listed is None:
+        return "%H"
+    own = [host for host in listed[1].split() if is_own_address(host, resolve=True)]
+    if len(own) != 1:
+        raise ConfigError(
+            f"this host has {len(own)} of the addresses in {config.name} ({listed[1]})",
+            fix="give it one of them, or say with --nats-name which one leads to it",
+            item="--nats-config",
+        )
+    return own[0]
+
+
+def nats_unit(config: Path, user: str, name: str) -> str:
+    """Return the unit of a NATS server. It lets clients move to another server before it stops.
 
     :raises ConfigError: if nats-server is not installed
     """
@@ -82,7 +109,7 @@ def nats_unit(config: Path, user: str) -> str:
         description="NATS server of a Meshfold mesh",
         after="",
         user=user,
-        command=_command(find_server(), "--config", config) + " --name %H --store_dir %S/meshfold-nats",
+        command=_command(find_server(), "--config", config) + f" --name {name} --store_dir %S/meshfold-nats",
         more="StateDirectory=meshfold-nats\nKillSignal=SIGUSR2\nLimitNOFILE=65536",
     )
 
@@ -107,6 +134,7 @@ def cluster_config(accounts: BrokerAccounts, urls: str) -> str:
         hosts = (one.netloc.removesuffix(f":{port}") for one in servers)
         routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
         text += (
+            f"{_SERVERS}{' '.join(str(one.hostname) for one in servers)}\n"
             f"cluster {{\n{CLUSTER_OPTIONS}  port: {CLUSTER_PORT}\n"
             f'  authorization {{ user: route, password: "{password}" }}\n  routes: {routes}\n}}\n'
         )

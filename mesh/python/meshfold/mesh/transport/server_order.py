@@ -10,7 +10,7 @@ import socket
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-__all__ = ("local_first",)
+__all__ = ("is_own_address", "local_first")
 
 
 def local_first(urls: Sequence[str]) -> list[str]:
@@ -21,9 +21,17 @@ def local_first(urls: Sequence[str]) -> list[str]:
 def _is_local(url: str) -> bool:
     try:
         host = urlsplit(url).hostname or ""
-        if host.partition(".")[0] in ("localhost", socket.gethostname().lower().partition(".")[0]):
-            return True
-        family, kind, *_, address = socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0]
+    except ValueError:
+        return False
+    names = ("localhost", socket.gethostname().lower().partition(".")[0])
+    return host.partition(".")[0] in names or is_own_address(host)
+
+
+def is_own_address(host: str, *, resolve: bool = False) -> bool:
+    """Whether this machine has an address. With `resolve` it may be a name, and the call blocks while that is looked up."""
+    try:
+        flags = 0 if resolve else socket.AI_NUMERICHOST
+        family, kind, *_, address = socket.getaddrinfo(host, 0, flags=flags)[0]
         with socket.socket(family, kind) as probe:
             probe.bind(address)
     except (OSError, ValueError):
