@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import errno
+import asyncio
 import os
 import random
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -83,30 +84,45 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     assert await after_a_crash(folder) == model
 
 
-@pytest.mark.parametrize("written", [20, BLOCK_BYTES])
-async def test_a_write_that_fails_damages_no_earlier_row_and_can_be_repeated(
-    written: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(file: int, data: bytes, offset: int) -> int:
-        pwrite(file, data[:written], offset)
-        raise OSError(errno.ENOSPC, "no space")
-
+@pytest.mark.parametrize("busy", [False, True])
+async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
-    store, rows, pwrite = (
-        LocalStore(folder / "db"),
-        [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)],
-        os.pwrite,
-    )
+    store, rows = LocalStore(folder / "db"), [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
     for row in rows[:2]:
         await store.write([row], {})
-    monkeypatch.setattr(os, "pwrite", fail)
+    log = (folder / "db-rows").rename(folder / "away")
+    (folder / "db-rows").symlink_to("/dev/full")
+    writes = [store.write([], {"note": b""})] if busy else []
     with pytest.raises(StoreUnavailable) as caught:
-        await store.write(rows[2:], {})
-    assert caught.value.fields["because"] == "full"
-    assert await after_a_crash(folder) == (rows if written == BLOCK_BYTES else rows[:2])
+        await asyncio.gather(*writes, store.write(rows[2:], {}))
+    assert caught.value.fields["because"] == ("full" if sys.platform == "linux" else "unsure")
+    log.replace(folder / "db-rows")
+    assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == rows[:2]
     await store.write(rows[2:], {})
     assert await after_a_crash(folder) == rows
     await store.close()
+
+
+async def test_a_torn_write_damages_no_earlier_row(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store, rows = LocalStore(folder / "db"), [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    for row in rows:
+        await store.write([row], {})
+    os.truncate(folder / "db-rows", BLOCK_BYTES + 20)
+    assert await after_a_crash(folder) == rows[:2]
+    await store.close()
+
+
+async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store, rows = LocalStore(folder / "db"), [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    await store.write(rows[:1], {})
+    store.write(rows[1:2], {}).cancel()
+    _, gone, _ = await asyncio.gather(
+        store.write(rows[2:], {}), store.evict("r", Totals(2), 1), store.close()
+    )
+    assert gone.events == 2
+    assert await after_a_crash(folder) == rows[2:]
 
 
 def table(batches: list[StoredBatch]) -> Values:

@@ -17,13 +17,15 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
+from meshfold._native import FileWriter
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
 from meshfold.mesh.durable.row_log import SALT_BYTES, Row, RowLog
 
 __all__ = ("LocalStore", "Totals")
 
 T = TypeVar("T")
-_Work = Callable[[sqlite3.Connection], object]
+#: The result of a call, and its work. None closes the file.
+_Call = tuple[asyncio.Future[Any], Callable[[sqlite3.Connection], object] | None]
 
 _SETUP: Final = """
 PRAGMA page_size = 16384;
@@ -52,27 +54,63 @@ class Totals(NamedTuple):
 class LocalStore:
     """Runs its calls in order, in a thread of its own. The file is created at the first one.
 
+    While no call is unfinished, the event loop may use the log, and writes small rows without that thread.
     Every call raises `StoreUnavailable` if the disk is full or fails, and `StoreDamaged` if the file is damaged.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         # Not an executor: its locks and second future take as long as a fast disk.
-        self._calls: SimpleQueue[tuple[asyncio.Future[Any], _Work | None]] = SimpleQueue()
+        self._calls: SimpleQueue[_Call] = SimpleQueue()
+        self._unfinished = 0
+        #: a write in the background, and the calls that wait for it
+        self._held: list[_Call] = []
         self._thread: threading.Thread | None = None
         self._closed = False
         self._db: sqlite3.Connection | None = None
         self._log = RowLog(path.with_name(f"{path.name}-rows"))
 
-    def _call(self, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
+    def _call(self, work: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
         if self._closed:
             raise StoreUnavailable(f"{self._path} is closed", path=str(self._path), because="closed")
+        loop = asyncio.get_running_loop()
         if self._thread is None:
-            self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
-            self._thread.start()
-        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._calls.put((done, work))
+            self._start(loop)
+        done: asyncio.Future[T] = loop.create_future()
+        self._unfinished += 1
+        (self._held.append if self._held else self._calls.put)((done, work))
         return done
+
+    def _start(self, loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            self._writer = FileWriter(str(self._log.path))
+        except OSError as error:
+            raise self._typed(error) from None
+        loop.add_reader(self._writer.fileno(), self._on_written)
+        self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
+        self._thread.start()
+
+    def _on_written(self) -> None:
+        """End a write in the background, and let the calls after it run."""
+        ((done, _), *later), self._held = self._held, []
+        if code := self._writer.result():
+            self._calls.put((done, lambda _: _check(code)))
+        else:
+            self._settle(done, None, None)
+        for call in later:
+            self._calls.put(call)
+
+    def _settle(self, done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:
+        self._unfinished -= 1
+        if self._closed and not self._unfinished:
+            done.get_loop().remove_reader(self._writer.fileno())
+            del self._writer
+        if done.cancelled():
+            return
+        if failure is None:
+            done.set_result(result)
+        else:
+            done.set_exception(failure)
 
     def _serve(self) -> None:
         """Run the calls up to the one that closes the file."""
@@ -87,7 +125,7 @@ class LocalStore:
             except Exception as error:  # noqa: BLE001 - the caller raises it
                 failure = error
             with contextlib.suppress(RuntimeError):  # The loop is closed.
-                done.get_loop().call_soon_threadsafe(_settle, done, result, failure)
+                done.get_loop().call_soon_threadsafe(self._settle, done, result, failure)
             if work is None:
                 return
 
@@ -102,17 +140,20 @@ class LocalStore:
         except (sqlite3.Error, OSError) as error:
             # Opening it again reads what is really on the disk.
             self._disconnect()
-            code, path = getattr(error, "sqlite_errorcode", 0) & 0xFF, str(self._path)
-            if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-                fix = "restore it, or remove it and lose the events and positions in it"
-                raise StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=path, offset=0) from None
-            full = code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
-            raise StoreUnavailable(
-                f"{path} cannot be used: {error}",
-                fix="make room, or check the disk",
-                path=path,
-                because="full" if full else "unsure",
-            ) from None
+            raise self._typed(error) from None
+
+    def _typed(self, error: Exception) -> StoreDamaged | StoreUnavailable:
+        code, path = getattr(error, "sqlite_errorcode", 0) & 0xFF, str(self._path)
+        if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+            fix = "restore it, or remove it and lose the events and positions in it"
+            return StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=path, offset=0)
+        full = code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
+        return StoreUnavailable(
+            f"{path} cannot be used: {error}",
+            fix="make room, or check the disk",
+            path=path,
+            because="full" if full else "unsure",
+        )
 
     def _disconnect(self) -> None:
         db, self._db = self._db, None
@@ -147,9 +188,16 @@ class LocalStore:
 
     def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
         """Begin to write all or nothing. It is on the disk when the result is there. A failed call may be repeated."""
+        if not (notes or self._unfinished) and (record := self._log.record(rows)):
+            self._writer.start(*record)
+            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._held, self._unfinished = [(done, None)], 1
+            return done
 
         def work(db: sqlite3.Connection) -> None:
-            if notes or not self._log.append(rows):
+            if not notes and (record := self._log.record(rows)):
+                _check(self._writer.write(*record))
+            else:
                 with self._transaction(db):
                     db.executemany(_INSERT, rows)
                     db.executemany(_NOTE, notes.items())
@@ -220,12 +268,13 @@ class LocalStore:
 
     async def close(self) -> None:
         """Close the file after the calls that wait. Idempotent."""
-        was_closed, self._closed = self._closed, True
-        if self._thread is not None and not was_closed:
-            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._calls.put((done, None))
-            await done
-            self._thread.join()
+        if self._thread is None or self._closed:
+            self._closed = True
+            return
+        done: asyncio.Future[None] = self._call(None)
+        self._closed = True
+        await done
+        self._thread.join()
 
 
 def _note(db: sqlite3.Connection, key: str) -> bytes | None:
@@ -233,10 +282,6 @@ def _note(db: sqlite3.Connection, key: str) -> bytes | None:
     return bytes(found[0][0]) if found else None
 
 
-def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:
-    if done.cancelled():
-        return
-    if failure is None:
-        done.set_result(result)
-    else:
-        done.set_exception(failure)
+def _check(code: int) -> None:
+    if code:
+        raise OSError(code, os.strerror(code))

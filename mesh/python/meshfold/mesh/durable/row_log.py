@@ -7,11 +7,7 @@ take the rows and empty the log.
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import os
 import struct
-import sys
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -43,20 +39,22 @@ class Row(NamedTuple):
 
 
 class RowLog:
-    """The rows that are not in the database yet. Calls block, and raise `OSError`. After an error, close it."""
+    """The rows that are not in the database yet. The caller writes the records. After an error, close it."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._file: int | None = None
+        self.path = path
         self._salt: bytes | None = None
         self._end = 0
         self.rows: list[Row] = []
 
     def recover(self, salt: bytes | None) -> None:
-        """Read the rows of the file. It takes no more until `restart`, because they or the salt may be only in the system's cache."""
-        data, self.rows = b"", []
-        with contextlib.suppress(FileNotFoundError):
-            data = self._path.read_bytes()
+        """Create the file, or read its rows. Blocks, and raises `OSError`.
+
+        It takes no more rows until `restart`, because those or the salt may be only in the system's cache.
+        """
+        self.path.touch(mode=0o600)
+        sync_path(self.path.parent)
+        data, self.rows = self.path.read_bytes(), []
         for at in range(0, len(data) - _HEAD.size, BLOCK_BYTES):
             found, size, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + size]
@@ -72,27 +70,18 @@ class RowLog:
         """Whether nothing was appended since `restart`."""
         return self._salt is not None and not self._end
 
-    def append(self, rows: Sequence[Row]) -> bool:
-        """Write all rows or none, and wait for the disk. Return False if the database has to take them instead."""
-        size = sum(len(row.frames) for row in rows)
-        if self._salt is None or self._end >= FILE_BYTES or size > FRAMES_BYTES_MAX:
-            return False
-        if self._file is None:
-            self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
-            sync_path(self._path.parent)
+    def record(self, rows: Sequence[Row]) -> tuple[bytes, int] | None:
+        """Add rows. Return their record and its offset in the file, or None if the database has to take them instead."""
+        size, offset = sum(len(row.frames) for row in rows), self._end
+        if self._salt is None or offset >= FILE_BYTES or size > FRAMES_BYTES_MAX:
+            return None
         body = msgspec.msgpack.encode(rows)
         record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
         record += bytes(-len(record) % BLOCK_BYTES)
-        while record:
-            written = os.pwrite(self._file, record, self._end)
-            record, self._end = record[written:], self._end + written
-        if sys.platform == "darwin":
-            fcntl.fcntl(self._file, fcntl.F_FULLFSYNC)
+        self._end += len(record)
         self.rows += rows
-        return True
+        return record, offset
 
     def close(self) -> None:
-        """Close the file. Idempotent."""
-        file, self._file, self._salt, self.rows = self._file, None, None, []
-        if file is not None:
-            os.close(file)
+        """Forget the rows, and take no more. Idempotent."""
+        self._salt, self.rows = None, []
