@@ -191,7 +191,8 @@ class LocalStore:
         if not (notes or self._unfinished) and (record := self._log.record(rows)):
             self._writer.start(*record)
             done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._held, self._unfinished = [(done, None)], 1
+            self._held.append((done, None))
+            self._unfinished += 1
             return done
 
         def work(db: sqlite3.Connection) -> None:
