@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from pathlib import Path
 
 import pytest
 from lying import command
@@ -11,6 +12,7 @@ from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.runtime.problems import PROBLEMS_MAX
+from separate_folders import founded
 from voting import WAIT_S
 from waiting import until
 
@@ -129,3 +131,44 @@ async def test_problems_are_bounded(mesh: LocalMesh) -> None:
             "hub: problem 5",
             f"hub: problem {PROBLEMS_MAX + 4}",
         )
+
+
+@pytest.mark.slow
+async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.voter.expected_members.RETURN_S", 0.0)
+    async with founded(tmp_path, "hub") as machines:
+        await machines.join("done", "late", "lost")
+        keys = {
+            name: f"expected/{one.session.runtime.identity.tag.hex()}" for name, one in machines.nodes.items()
+        }
+
+        def expected() -> set[str]:
+            return {name for name, key in keys.items() if key in machines.control("hub").log.state.values} - {
+                "hub"
+            }
+
+        await until(lambda: expected() == {"done", "late", "lost"})
+        await machines.stop("done")
+        await until(lambda: expected() == {"late", "lost"})
+        for name in ("hub", "late", "lost"):
+            await machines.stop(name)
+        await machines.start("hub")
+        hub = machines.nodes["hub"]
+        assert hub.session.voter.silent_members() == ["late", "lost"]
+        await machines.start("late")
+        await until(lambda: hub.session.voter.silent_members() == ["lost"])
+        assert any("lost is silent" in problem for problem in await told_by(hub))
+        async with machines.operator() as operator:
+            assert "lost: it fell silent" in (await operator.audit_flow())["silent"]
+            await operator.session.voter_client.ask("member_retire", {"node": "lost"}, WAIT_S)
+        await until(lambda: expected() == {"late"} and not hub.session.voter.silent_members())
+
+
+async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) -> None:
+    level = route("edge", "tank", "level", schema=Schema.float())
+    async with mesh.node("hub") as hub:
+        hub.read(level)
+        shown = (await command(mesh, "route", "show", level.text, "--json")).document
+        assert shown["node"] is None and "published" not in shown

@@ -39,12 +39,11 @@ class MetricsSnapshot:
     def document(self, may_read: Callable[[str], bool] = lambda route: True) -> dict[str, Any]:
         """Return the document, with the routes that may be read. `may_read` gets their short form."""
         runtime, control = self._runtime, self._voter.control
-        own_id = runtime.identity.tag.hex()
         echo_s = self._receiver.echo_age_s()
         return {
             "node": runtime.name,
             "mesh": runtime.context.mesh,
-            "id": own_id,
+            "id": runtime.identity.tag.hex(),
             "incarnation": runtime.graph.incarnation.hex(),
             "started_ms": runtime.started_ms,
             "connected": runtime.transport.connected,
@@ -55,11 +54,7 @@ class MetricsSnapshot:
             ),
             "expires_ms": {"identity": runtime.identity.not_after_ms, **self._voter.expires_ms},
             "echo_age_s": None if echo_s is None else round(echo_s, 3),
-            "members": [
-                {"name": one.name, "alive": one.alive, "age_s": one.age_ms / 1000}
-                for one in runtime.directory.members()
-                if one.id != own_id and not one.left
-            ],
+            "members": list(self._member_rows()),
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
             "queues": [row for row in self._queue_rows() if may_read(row["route"])],
             "outboxes": [row for row in self._outboxes() if may_read(row["route"])],
@@ -75,6 +70,16 @@ class MetricsSnapshot:
             "groups": self._voter.status(),
             "voter": {"trouble": control.log.trouble()} if control is not None else None,
         }
+
+    def _member_rows(self) -> Iterator[dict[str, Any]]:
+        runtime = self._runtime
+        for one in runtime.directory.members():
+            member = runtime.directory.lookup(bytes.fromhex(one.id))
+            if member and not (one.left or runtime.is_ours(member) or runtime.is_retired(member)):
+                yield {"name": one.name, "alive": one.alive, "age_s": one.age_ms / 1000}
+        if (expected := self._voter.expected) is not None:
+            for identity in expected.unheard():
+                yield {"name": identity.name, "alive": False, "age_s": expected.listened_s}
 
     def _bridge_rows(self) -> Iterator[dict[str, Any]]:
         now_ns = self._runtime.clock.mono_ns()

@@ -17,10 +17,11 @@ from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Handler, Responder
 from meshfold.mesh.runtime.authorization import grants_about, require_action
-from meshfold.mesh.runtime.directory import HEARTBEAT_S, Member
+from meshfold.mesh.runtime.directory import HEARTBEAT_S
 from meshfold.mesh.runtime.member_list import PAGE_MAX, Entry
 from meshfold.mesh.runtime.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.member_publisher import MemberPublisher
 from meshfold.mesh.voter.member_registry import MemberRegistry
 from meshfold.security import Identity
@@ -40,11 +41,13 @@ class ContactHandlers:
         responder: Responder,
         bridges: Bridges,
         members: MemberRegistry,
+        expected: ExpectedMembers,
         clock_check: ClockCheck,
     ) -> None:
         self._runtime = runtime
         self._bridges = bridges
         self._members = members
+        self._expected = expected
         self._clock_check = clock_check
         self._publisher = MemberPublisher(runtime, self._entries)
         self._warm_ms = runtime.clock.mono_ms() + int(WARM_UP_S * 1000)
@@ -127,7 +130,7 @@ class ContactHandlers:
 
     def _entries(self) -> dict[str, Entry]:
         living = {one.tag.hex(): Entry("alive", identity=one.raw) for one in self._living()}
-        return living | {one.id: Entry("silent", one.name) for one in self._silent()}
+        return living | {one.tag.hex(): Entry("silent", one.name) for one in self._silent()}
 
     def _for_earlier_version(self, after: str) -> dict[str, Any]:
         """During an upgrade: a page of members for a node that does not know the signed list."""
@@ -148,14 +151,18 @@ class ContactHandlers:
         """
         return [one.name for one in self._silent()]
 
-    def _silent(self) -> list[Member]:
+    def _silent(self) -> list[Identity]:
         runtime, fenced = self._runtime, self._runtime.opener.starts.fenced
-        return [
-            member
-            for member in self._runtime.directory.members()
+        heard = [
+            runtime.directory.lookup(bytes.fromhex(member.id))
+            for member in runtime.directory.members()
             if not member.alive and not member.left
-            if not self._clock_check.answered(tag := bytes.fromhex(member.id)) and tag not in fenced
-            if (identity := runtime.directory.lookup(tag)) is not None and not runtime.is_retired(identity)
+        ]
+        return [
+            one
+            for one in (*heard, *self._expected.unheard())
+            if one is not None and not runtime.is_retired(one)
+            if not self._clock_check.answered(one.tag) and one.tag not in fenced
         ]
 
     def _find(self, name: str, which: str) -> list[Identity]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -22,6 +23,7 @@ from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.admissions import Admissions
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
+from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.former_issuers import FormerIssuers
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.key_handlers import KeyHandlers
@@ -39,6 +41,8 @@ __all__ = ("VoterServices",)
 #: Seconds between two checks for work that the last leader left, and between two checks of the authority's folder.
 LEAD_S: Final = 0.5
 FOLDER_S: Final = 5.0
+#: Seconds between two updates of the expected members, and the time for the last one.
+EXPECTED_S: Final = 1.0
 
 
 class VoterServices:
@@ -74,6 +78,7 @@ class VoterServices:
         #: None until `open`, and on a node that is not a voter
         self.control: Control | None = None
         self.login_revoker: LoginRevoker | None = None
+        self.expected: ExpectedMembers | None = None
         self._contacts: ContactHandlers | None = None
         self._store: StoreHandlers | None = None
         self._keys: KeyHandlers | None = None
@@ -92,8 +97,9 @@ class VoterServices:
         self.control = control
         self._store = StoreHandlers(runtime, responder, control.log)
         leader = LeaderHandlers(responder, control.policy_store)
+        self.expected = ExpectedMembers(runtime, control)
         self._contacts = ContactHandlers(
-            runtime, responder, self._bridges, control.members, self._clock_check
+            runtime, responder, self._bridges, control.members, self.expected, self._clock_check
         )
         grants = GrantHandlers(runtime, requester, responder, leader, control)
         MemberHandlers(runtime, leader, control, grants.revoking)
@@ -109,6 +115,7 @@ class VoterServices:
         self._subscriptions.append(await voter_list.serve())
         self._repeat("change of voters", LEAD_S, partial(self._follow_leader, control, changes))
         self._repeat("former issuers", FOLDER_S, issuers.revoke_due)
+        self._repeat("expected members", EXPECTED_S, self.expected.record)
 
     def _sites(self, control: Control) -> SiteHandlers:
         """A mesh without links does not load them."""
@@ -215,6 +222,10 @@ class VoterServices:
         """Stop everything that talks to other nodes. The log stays open until `close`."""
         await end_jobs(self._jobs)
         self._jobs.clear()
+        if self.expected is not None:
+            # Other nodes of this machine may have stopped a moment ago.
+            with contextlib.suppress(MeshfoldError, OSError):
+                await asyncio.wait_for(self.expected.record(), EXPECTED_S)
         self._voter_client.answers_itself = False
         while self._subscriptions:
             await self._subscriptions.pop().close()
@@ -232,7 +243,9 @@ class VoterServices:
     async def close(self) -> None:
         """Close the control log. It can be opened again."""
         control, self.expires_ms = self.control, {}
-        self.control = self.login_revoker = self._contacts = self._keys = self._admissions = None
+        self.control = self.login_revoker = self.expected = self._contacts = self._keys = self._admissions = (
+            None
+        )
         self._runtime.directory.is_recorded = lambda identity: False
         if control is not None:
             await control.close()

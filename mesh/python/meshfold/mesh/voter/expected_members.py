@@ -1,0 +1,71 @@
+"""The members that are expected to run: they were heard, and have not stopped cleanly since.
+
+The leader keeps them in the control log. So a member is missed even if it failed together with all voters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
+from meshfold.security import Identity
+
+__all__ = ("ExpectedMembers",)
+
+PREFIX: Final = "expected/"
+#: After a voter has started, members have this many seconds to connect again.
+RETURN_S: Final = 10.0
+
+
+class ExpectedMembers:
+    """The expected members, as one voter has them."""
+
+    def __init__(self, runtime: Runtime, control: Control) -> None:
+        self._runtime = runtime
+        self._control = control
+        self._started_ms = runtime.clock.mono_ms()
+
+    @property
+    def listened_s(self) -> float:
+        """For how long this voter has received heartbeats."""
+        return (self._runtime.clock.mono_ms() - self._started_ms) / 1000
+
+    def unheard(self) -> list[Identity]:
+        """Return those that this voter has not heard since it started."""
+        if self.listened_s < RETURN_S:
+            return []
+        runtime = self._runtime
+        tags = self._tags().difference(runtime.directory.tags(), (runtime.identity.tag,))
+        return sorted(self._members(tags), key=lambda one: one.name)
+
+    async def record(self) -> None:
+        """At the leader: write who has appeared, stopped or was retired.
+
+        :raises NotLeader, NoQuorum: if it could not be logged
+        """
+        runtime, log = self._runtime, self._control.log
+        # A local mesh ends with its server, so nobody hears its last nodes stop.
+        if not self._control.leads or runtime.context.embedded:
+            return
+        directory, recorded = runtime.directory, self._tags()
+        present = {one.tag for one in directory.present() if not one.name.startswith(OPERATOR)}
+        silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
+        for tag in recorded - present - {one.tag for one in self._members(silent)}:
+            await log.delete(PREFIX + tag.hex())
+        for tag in present - recorded:
+            await log.put(PREFIX + tag.hex(), b"")
+
+    def _tags(self) -> set[bytes]:
+        keys = self._control.log.state.values
+        return {bytes.fromhex(key.removeprefix(PREFIX)) for key in keys if key.startswith(PREFIX)}
+
+    def _members(self, tags: set[bytes]) -> Iterator[Identity]:
+        """Yield the identities of those that are still members."""
+        for tag in tags:
+            saved = self._control.log.state.values.get(MEMBERS + tag.hex())
+            if saved is not None and not self._runtime.is_retired(identity := Identity.parse(saved.value)):
+                yield identity
