@@ -22,7 +22,7 @@ async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() 
         asked.append(event)
         raise TransportTimeout("too slow")
 
-    tree = await LineageWalk([graph], lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=windows).id)
+    tree = await LineageWalk(graph, {}, lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=windows).id)
     text = "\n".join(cause_lines(tree))
     assert text.count("line/press/mean") == text.count("of 200 causes") == 3 and text.count("\n") < 24
     assert sum(len(mean["causes"]) for mean in tree["causes"]) < EVENTS_MAX
@@ -36,5 +36,5 @@ async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> No
     async def ask(producer: bytes, event: str, depth: int) -> None:
         asked.append(event)
 
-    tree = await LineageWalk([graph], lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=parents).id)
+    tree = await LineageWalk(graph, {}, lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=parents).id)
     assert tree["cut"] and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked

@@ -102,7 +102,7 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
         row |= {"producer_name": "edge", "incarnation": "", "ended": False}
         liar.answers("flow", {"routes": [row], "unexplained": 5000})
         latest = await command(mesh, "route", "latest", PRESSURE.text)
-        assert latest.out == f"{PRESSURE.text} #1 1.0\n", latest
+        assert latest.out.startswith(f"{PRESSURE.text} #1 1.0 "), latest
         listed = (await command(mesh, "route", "ls", "--json")).document["routes"]
         owners = {one["route"]: one["node"] for one in listed}
         assert owners[PRESSURE.text] == "edge" and owners[OWN.text] == "outsider"

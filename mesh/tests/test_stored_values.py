@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import time
 from typing import Any
 
 import pytest
@@ -75,11 +77,13 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
             shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
             assert await latest() == "no event is retained or stored\n"
             await store(edge, shared, [6, 7])
-        assert await latest() == f"{COUNTS.text} #2 7\n"
+        assert re.fullmatch(rf"{COUNTS.text} #2 7  \(\d+ s old\)\n", await latest())
+        stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
             await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
             monkeypatch.setattr(routes, "SEARCH_BYTES_MAX", -1)
-            assert [one["value"] for one in await routes._latest_events(operator, COUNTS.text)] == [7]
+            (event,) = await routes._latest_events(operator, COUNTS.text)
+            assert event["value"] == 7 and event["time"] < stopped_ns
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from meshfold.consensus import Lease
 from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
+from meshfold.mesh.cli.causes import cause_lines
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
@@ -416,7 +417,7 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         assert (await hub.query("describe", node="a", task="totals/main", route=TOTALS.text))["rows"]
         assert (await a.why(totals[1].id))["causes"][0]["node"] == "hub"
         async with mesh.node("operator") as operator:
-            assert (await operator.why(totals[1].id))["node"] == "a"
+            assert "in task totals/main (now on a)" in next(cause_lines(await operator.why(totals[1].id)))
         assert [row["work"] for row in (await a.query("status", node="a"))["work"]] == ["totals"]
         with pytest.raises(WiringError, match="does not run"):
             await hub.query("describe", node="a", task="other/main", route=TOTALS.text)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from meshfold.core import Graph, Lineage, event_id, parse_event_id
@@ -24,12 +24,16 @@ AskProducer = Callable[[bytes, str, int], Awaitable[dict[str, Any] | None]]
 class LineageWalk:
     """Builds the tree of causes of one event.
 
-    :param graphs: the node's own graph, and then those of its tasks
+    :param graph: the node's own graph
+    :param tasks: the graphs of the tasks that it runs, by name
     """
 
-    def __init__(self, graphs: list[Graph], name_of: Callable[[bytes], str], ask: AskProducer) -> None:
-        self._graphs, self._graph = graphs, graphs[0]
-        self._tasks = {graph.producer: graph for graph in graphs[1:]}
+    def __init__(
+        self, graph: Graph, tasks: Mapping[str, Graph], name_of: Callable[[bytes], str], ask: AskProducer
+    ) -> None:
+        self._graphs, self._graph = (graph, *tasks.values()), graph
+        self._tasks = {one.producer: one for one in tasks.values()}
+        self._task_names = {one.producer: name for name, one in tasks.items()}
         self._name_of = name_of
         self._ask = ask
         self._walked = 0
@@ -40,6 +44,7 @@ class LineageWalk:
         """Return `{event, route, node, operator, taints, time, trace, causes[], known, cut}`.
 
         A known event has the number of its `parents`. An unknown one has `silent` if its producer did not answer.
+        An event of a `task` has the node that runs the task now.
 
         :param budget: the most events to visit. The causes of an event share it, so that one large window does not hide the others
         :raises WiringError: if `event` is not an event id
@@ -55,7 +60,7 @@ class LineageWalk:
         return {
             "event": event,
             "route": lineage.route,
-            "node": self._name_of(self._graph.producer if producer in self._tasks else producer),
+            **self._place(producer),
             "operator": lineage.operator,
             "taints": [str(taint) for taint in lineage.taints],
             "time": lineage.time,
@@ -65,6 +70,11 @@ class LineageWalk:
             "parents": parents,
             "cut": len(causes) < parents,
         }
+
+    def _place(self, producer: bytes) -> dict[str, str]:
+        if producer in self._tasks:
+            return {"node": self._name_of(self._graph.producer), "task": self._task_names[producer]}
+        return {"node": self._name_of(producer)}
 
     def _lineage(self, event: str, producer: bytes) -> Lineage | None:
         graphs = (self._tasks.get(producer, self._graph), *self._graphs)
@@ -90,8 +100,8 @@ class LineageWalk:
         return producer != self._graph.producer and producer not in self._tasks
 
     async def _remote(self, event: str, producer: bytes, depth: int) -> dict[str, Any]:
-        route = self._graph.flow.route(parse_event_id(event)[2])
-        unknown = unknown_event(event, self._name_of(producer), route.text if route else None)
+        route = self._tasks.get(producer, self._graph).flow.route(parse_event_id(event)[2])
+        unknown = unknown_event(event, "", route.text if route else None) | self._place(producer)
         if not self._is_remote(producer) or depth <= 0:
             return unknown
         if producer not in self._silent:

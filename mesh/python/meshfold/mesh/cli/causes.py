@@ -16,7 +16,10 @@ Tree = dict[str, Any]
 def cause_lines(tree: Tree, indent: str = "") -> Iterator[str]:
     """Yield a line for each event. Whatever is left out or unknown is named."""
     by = f" by {tree['operator']}" if tree.get("operator") else ""
-    yield f"{indent}{tree['route'] or 'an event'} on {tree['node'] or 'a node'}{by}{_clock(tree.get('time'))}  {tree['event']}"
+    place = f"on {tree['node'] or 'a node'}"
+    if "task" in tree:
+        place = f"in task {tree['task']} (now {place})"
+    yield f"{indent}{tree['route'] or 'an event'} {place}{by}{_clock(tree.get('time'))}  {tree['event']}"
     indent += "  "
     if not tree["known"]:
         why = "no answer" if tree.get("silent") else "not retained by a running node, or not granted"

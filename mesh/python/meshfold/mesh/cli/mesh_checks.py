@@ -258,5 +258,5 @@ def member_checks(found: MeshState) -> list[dict[str, Any]]:
             "; ".join((f"{len(answers['answers'])} nodes answer", *unanswered(answers["silent"]))),
             "check the process, the network and the log of each node that does not answer",
         ),
-        check("members", not problems, "; ".join(problems) or "all alive"),
+        check("members", not problems, "; ".join(problems) or "no problem is reported"),
     ]

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import sys
+import time
 from collections.abc import AsyncIterator
 from itertools import groupby
 from typing import Annotated, Any
@@ -78,6 +79,9 @@ async def _stored(node: Any, text: str) -> dict[str, Any]:
 async def _describe(node: Any, text: str) -> dict[str, Any]:
     """A route and its store."""
     row = await _find(node, text)
+    if row.get("direction") == "read":
+        # Only a reader has described it.
+        row = {key: row[key] for key in row if key not in ("direction", "live", "published")} | {"node": None}
     if not (state := await _stored(node, text)):
         return row
     stored = {"events": state["events"], "size_bytes": state["size_bytes"]}
@@ -150,6 +154,10 @@ async def _latest_events(node: Any, text: str) -> list[dict[str, Any]]:
     return [event_document(event) for event in node.graph.latest_by_key(route).values()]
 
 
+def _owners(row: dict[str, Any]) -> str:
+    return "(no owner answers)" if row["direction"] == "read" else ", ".join(row["owners"]) or row["node"]
+
+
 @app.command("ls")
 @on_mesh
 def ls(call: Call) -> None:
@@ -161,10 +169,7 @@ def ls(call: Call) -> None:
     call.emit(
         catalog,
         lambda found: [
-            *(
-                f"{r['route']:<32} {r['schema']['name']:<16} {', '.join(r['owners']) or r['node']}"
-                for r in found["routes"]
-            ),
+            *(f"{r['route']:<32} {r['schema']['name']:<16} {_owners(r)}" for r in found["routes"]),
             *unanswered(found["silent"]),
         ],
     )
@@ -216,8 +221,18 @@ def latest(call: Call, route: RouteText) -> None:
     Address.parse(route)
     events = call.run(lambda node: _latest_events(node, route))
     event = max(events, key=lambda event: (event.get("time") or 0, event["seq"]), default=None)
-    call.emit(event, lambda found: [_line(found)] if found else ["no event is retained or stored"])
+    call.emit(
+        event, lambda found: [_line(found) + _age(found)] if found else ["no event is retained or stored"]
+    )
     raise typer.Exit(0 if event else 1)
+
+
+def _age(event: dict[str, Any]) -> str:
+    """By the event's own time. Its `ingest_time` may be when this command read it from the store."""
+    at_ns = event.get("time")
+    if not isinstance(at_ns, int):
+        return "  (age unknown)"
+    return f"  ({round((time.time_ns() - at_ns) / 1e9)} s old)"
 
 
 def _line(event: dict[str, Any]) -> str:

@@ -93,5 +93,5 @@ def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[st
         parts.append("strict is false: the owner of any route can purge the whole store")
         fixes.append("remove `strict: false` from the server's jetstream block")
     if store["losses"]:
-        parts.append(f"losses of data so far: {store['losses']}")
+        parts.append(f"times that the broker has lost stored data: {store['losses']}")
     return "; ".join(parts), "; ".join(fixes) if store["routes"] else ""

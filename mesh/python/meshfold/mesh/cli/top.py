@@ -194,7 +194,8 @@ def _lines(document: dict[str, Any]) -> list[str]:
     ]
     return [
         *lines,
-        f"{document['unexplained']} unexplained",
+        f"{document['unexplained']} unexplained"
+        + (" at the nodes that answered" if document["silent"] else ""),
         *unanswered(document["silent"]),
     ]
 

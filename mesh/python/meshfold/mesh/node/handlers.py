@@ -271,8 +271,9 @@ class NodeHandlers:
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> dict[str, Any]:
         """Return the tree of causes, beginning at this node. See `LineageWalk.walk`."""
-        name_of = self._runtime.directory.name_of
-        return await LineageWalk(self._failover.graphs(), name_of, self.producers.ask).walk(event, depth)
+        runtime, tasks = self._runtime, {term.spec.name.text: term.graph for term in self._failover.terms()}
+        walk = LineageWalk(runtime.graph, tasks, runtime.directory.name_of, self.producers.ask)
+        return await walk.walk(event, depth)
 
     async def trace(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `trace`: the recorded spans of a trace, named by its id, or the newest of an event or a route."""

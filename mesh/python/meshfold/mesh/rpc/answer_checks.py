@@ -131,6 +131,7 @@ class _Why(TypedDict):
     event: str
     route: str | None
     node: str
+    task: NotRequired[str]
     known: bool
     trace: NotRequired[Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")] | None]
     time: NotRequired[int | None]

@@ -15,7 +15,7 @@ function cause(event) {
     <li>
       <div class="event">
         ${event.route ? routeLink(event.route) : "An unknown or hidden event"}
-        ${event.node && badge(event.node, "good")}
+        ${event.node && badge(event.task ? `${event.task}, now on ${event.node}` : event.node, "good")}
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${event.taints?.map((taint) => badge(taint))}
         ${!event.known && (event.silent?.length ? badge("no answer", "bad") : badge("causes unknown", "warn"))}
