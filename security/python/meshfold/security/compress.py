@@ -7,6 +7,7 @@ size first; the output cannot be larger.
 from __future__ import annotations
 
 import threading
+from functools import cache
 from typing import Final
 
 import zstandard
@@ -17,6 +18,7 @@ __all__ = ("SECTION_BYTES_MAX", "pack", "unpack")
 SECTION_BYTES_MAX: Final = 4 * 1024 * 1024
 _WINDOW_MAX: Final = 8 * 1024 * 1024
 _LEVEL: Final = 1
+_LARGE_BYTES: Final = 128 * 1024
 
 
 class _Contexts(threading.local):
@@ -30,8 +32,19 @@ class _Contexts(threading.local):
 _CONTEXTS: Final = _Contexts()
 
 
+@cache
+def _keep_free_memory() -> None:
+    """Stop glibc from returning the buffers of each large frame to the system, which costs a page fault for every 4 KiB.
+
+    It keeps twice the size of the largest block that was freed: see the dynamic `M_MMAP_THRESHOLD` in mallopt(3).
+    """
+    bytes(SECTION_BYTES_MAX)
+
+
 def pack(data: bytes) -> bytes:
     """Compress data. The result can be larger than the input; use the input then."""
+    if len(data) > _LARGE_BYTES:
+        _keep_free_memory()
     return _CONTEXTS.packer.compress(data)
 
 
@@ -48,6 +61,8 @@ def unpack(data: bytes) -> bytes:
             or params.window_size > _WINDOW_MAX
         ):
             raise FrameRejected("inflate", "compressed data with an invalid size, window or dictionary")
+        if params.content_size > _LARGE_BYTES:
+            _keep_free_memory()
         out = _CONTEXTS.unpacker.decompress(data, allow_extra_data=False)
         if len(out) != params.content_size:
             raise FrameRejected("inflate", "compressed data does not have the size that it states")
