@@ -171,4 +171,4 @@ async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) ->
     async with mesh.node("hub") as hub:
         hub.read(level)
         shown = (await command(mesh, "route", "show", level.text, "--json")).document
-        assert shown["node"] is None and "published" not in shown
+        assert shown["node"] is None and "published" not in shown and list(shown["readers"]) == ["hub"]

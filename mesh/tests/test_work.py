@@ -14,7 +14,7 @@ from meshfold.consensus import Lease
 from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.cli.causes import cause_lines
+from meshfold.mesh.cli.causes import cause_lines, silent_in
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
@@ -397,6 +397,28 @@ async def test_events_on_their_way_to_a_partition_survive_a_wiped_broker(
         hub.graph.publish(NUMBERS, 4)
         await eventually(lambda: len(totals) >= 4)
         assert values(totals) == [1, 3, 6, 10]
+
+
+@pytest.mark.slow
+async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_silent(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers = route("edge", "in", "numbers", schema=Schema.int())
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
+        edge.share(numbers, contract="at_least_once")
+        await a.read(numbers).ready(WAIT_S)
+        work = a.singleton("first", lease=WAIT_S)(lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS))
+        totals, tag = collect(hub, TOTALS), edge.session.runtime.identity.tag
+        # The cause of the output is then retained nowhere.
+        edge.graph.publish_many(numbers, [1] + [0] * 20)
+        await until(lambda: totals and a.read(numbers).counters["delivered"])
+        await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
+        with monkeypatch.context() as cut:
+            cut.setattr(edge.session.runtime.transport, "send", lambda *_, **__: None)
+            await until(lambda: all(one.session.runtime.directory.silent(tag) for one in (hub, a)))
+            (row,) = (row for row in (await a.query("flow", node="a"))["routes"] if "task" in row)
+            assert row["ended"] and row["unknown_tail"] > 0
+            assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}
 
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from meshfold.core import Address, Event, Route
@@ -89,6 +89,8 @@ class Bridges:
         self.sent = SentFrames()
         #: read from the store, so they need no heartbeats of the producers
         self.stored: dict[str, _StoredReader] = {}
+        #: called by `producer_ended`, for the tasks of work, which read without a bridge
+        self.on_producer_ended: Callable[[bytes, bytes, bool], None] = lambda tag, incarnation, clean: None
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}
         #: routes that this node asked other nodes to write, the last one at the end
@@ -154,6 +156,7 @@ class Bridges:
         self._heard.pop(tag, None)
         for bridge in self.readers():
             bridge.producer_ended(tag, incarnation, clean=clean)
+        self.on_producer_ended(tag, incarnation, clean)
 
     def freeze_uses(self) -> None:
         """Go on to report the uses of now, so that the last heartbeat reaches the nodes concerned."""

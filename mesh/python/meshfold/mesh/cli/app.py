@@ -197,6 +197,7 @@ def why(
 def flow(call: Call) -> None:
     """The accounting equation of every route at every reader, a line for each life of its producer.
 
+    A live reader that has not heard a producer yet has no line.
     Exit code 1 if something is unexplained or a node did not answer.
 
     Example: meshfold audit flow

@@ -22,6 +22,8 @@ __all__ = ("LOAD_S", "app", "find_route")
 
 #: Schemas of a new route made by `route publish`. JSON has no bytes.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
+#: What `route show` adds to a line.
+NOTES = {"stored": " (includes repeats after an outage, which readers skip)"}
 ASK_S = 3.0
 #: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
 SEARCH_BYTES_MAX = 2 * 1024 * 1024
@@ -35,7 +37,7 @@ app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
 async def _catalog(node: Any) -> dict[str, Any]:
     """Return `routes`, and `silent`, the nodes that did not answer.
 
-    A route has its `owners`, with the events that each has published. Its other fields are those of the busiest owner.
+    A route has its `owners`, with the events that each has published, and its `readers`. Its other fields are those of the busiest owner.
     """
     everyone = await ask_everyone(node, "catalog")
     rows = [row | {"node": name} for name, answer in everyone.answers.items() for row in answer["routes"]]
@@ -44,7 +46,8 @@ async def _catalog(node: Any) -> dict[str, Any]:
     for _, group in groupby(rows, lambda row: row["address"]):
         same = list(group)
         owners = {row["node"]: row["published"] for row in same if row["direction"] == "share"}
-        routes.append(same[-1] | {"owners": owners})
+        readers = sorted(row["node"] for row in same if row["direction"] == "read")
+        routes.append(same[-1] | {"owners": owners, "readers": readers})
     return {"routes": routes, "silent": list(everyone.silent)}
 
 
@@ -93,9 +96,12 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
     everyone = await ask_everyone(node, "flow", only=found["route"])
     rows: dict[str, list[dict[str, Any]]] = {}
     for name, answer in everyone.answers.items():
-        for row in answer["routes"]:
-            if row["route"] == found["route"]:
-                rows.setdefault(reader_of(name, row), []).append(row)
+        reported = [row for row in answer["routes"] if row["route"] == found["route"]]
+        for row in reported:
+            rows.setdefault(reader_of(name, row), []).append(row)
+        if not reported and name in found.get("readers", ()):
+            # A live reader has no accounting before it has heard a producer.
+            rows[name] = []
     readers = {name: totals_of(own) for name, own in rows.items()}
     return found | {"readers": readers, "silent": list(everyone.silent)}
 
@@ -106,7 +112,11 @@ def _route_lines(found: dict[str, Any]) -> list[str]:
         for name, one in found["readers"].items()
     ]
     return [
-        *(f"{key}: {json.dumps(value)}" for key, value in found.items() if key not in ("readers", "silent")),
+        *(
+            f"{key}: {json.dumps(value)}{NOTES.get(key, '')}"
+            for key, value in found.items()
+            if key not in ("readers", "silent")
+        ),
         *(readers or ["no reader reports events"]),
         *unanswered(found["silent"]),
     ]

@@ -122,7 +122,9 @@ class _Watch:
                 for name, one in everyone["answers"].items()
             ],
             "unexplained": flow["unexplained"],
-            "silent": sorted({*flow["silent"], *everyone["silent"]}),
+            "silent": sorted(
+                {one.partition(":")[0]: one for one in (*flow["silent"], *everyone["silent"])}.values()
+            ),
         }
 
 

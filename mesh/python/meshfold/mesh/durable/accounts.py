@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from meshfold.mesh.bridge.rate import RateMeter
 from meshfold.mesh.durable.follower import StoredBatch
+from meshfold.mesh.durable.outgoing import TAP_EVENTS_MAX
 
 __all__ = ("Account", "Accounts")
 
@@ -66,10 +67,10 @@ class Accounts:
                 self._forgotten(*oldest)
         return account
 
-    def ended(self, producer: bytes, incarnation: bytes, unknown_tail: int) -> None:
-        """Note that an incarnation has ended, and may have lost so many events that were not on its disk yet."""
+    def ended(self, producer: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """Note that an incarnation has ended. Unless it stopped cleanly, it may have lost events that were not on its disk yet."""
         if (account := self._accounts.get((producer, incarnation))) is not None:
-            account.unknown_tail = unknown_tail
+            account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
 
     def rows(self, reader: str, now_ns: int) -> list[dict[str, Any]]:
         """Return the rows for the query `flow`. Before the first event there is one, without a producer."""

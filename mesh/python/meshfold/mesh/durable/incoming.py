@@ -17,7 +17,6 @@ from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.durable.accounts import Accounts
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.options import ReadOptions
-from meshfold.mesh.durable.outgoing import TAP_EVENTS_MAX
 from meshfold.mesh.durable.position import Position
 from meshfold.mesh.durable.source import Source
 from meshfold.mesh.runtime.runtime import Runtime
@@ -153,7 +152,7 @@ class DurableRead(Bridge):
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation of a producer has ended. This node learns that only if it gets the producer's heartbeats."""
-        self._accounts.ended(tag, incarnation, 0 if clean else TAP_EVENTS_MAX)
+        self._accounts.ended(tag, incarnation, clean=clean)
 
     def flow(self, reader: str) -> list[dict[str, Any]]:
         """The accounting of the last incarnations, as far as this reader has come."""

@@ -78,6 +78,11 @@ class Failover:
         """Return the terms of the tasks that this node runs."""
         return self.works.terms() if "works" in vars(self) else []
 
+    def producer_ended(self, tag: bytes, incarnation: bytes, clean: bool) -> None:
+        """Tell the tasks that an incarnation of a producer has ended."""
+        for term in self.terms():
+            term.producer_ended(tag, incarnation, clean=clean)
+
     def graphs(self) -> list[Graph]:
         """Return the node's own graph, and then those of its tasks."""
         return [self._runtime.graph, *(term.graph for term in self.terms())]

@@ -63,15 +63,22 @@ class Producers:
     ) -> Tree:
         """Fill in what other sites know of the unknown events in a tree. Only the node that began a query waits for them.
 
+        Also mark the events whose producer is silent.
+
         :param causes: walks this mesh, where the causes return to it
         """
         waiting = deque(_unknown_in(tree, depth))
+        if not waiting:
+            return tree
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SITES_S):
-                living = (await self._discovery.everyone()).living if waiting else []
+                everyone = await self._discovery.everyone()
+                for leaf, _ in waiting:
+                    if leaf["node"] in everyone.silent:
+                        leaf.setdefault("silent", [f"{leaf['node']}: it fell silent"])
                 links = [
                     one
-                    for one in living
+                    for one in everyone.living
                     if one.name.startswith(LINK_PREFIX) and not self._runtime.is_ours(one)
                 ]
                 for _ in range(EVENTS_MAX):

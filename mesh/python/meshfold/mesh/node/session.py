@@ -114,6 +114,7 @@ class Session:
         self.write_client = WriteClient(runtime, requester, bridges.write_servers, discovery.seek_owner)
         self.electorate = MeshElectorate(voters)
         self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable)
+        bridges.on_producer_ended = self.failover.producer_ended
         self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
         self.handlers = NodeHandlers(
             runtime,

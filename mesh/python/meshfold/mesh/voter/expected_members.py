@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.runtime.directory import HEARTBEAT_S
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
@@ -17,8 +18,8 @@ from meshfold.security import Identity
 __all__ = ("ExpectedMembers",)
 
 PREFIX: Final = "expected/"
-#: After a voter has started, members have this many seconds to connect again.
-RETURN_S: Final = 10.0
+#: After a voter has started, every connected member is heard within this time.
+RETURN_S: Final = 2 * HEARTBEAT_S
 
 
 class ExpectedMembers:

@@ -111,6 +111,11 @@ class Term:
         """Continue to read if the task has room again."""
         self._room.set()
 
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+        for one in self._accounts.values():
+            one.ended(tag, incarnation, clean=clean)
+
     def flow(self) -> list[dict[str, Any]]:
         """The accounting of the inputs in this term."""
         runtime, task = self._runtime, {"task": self.spec.name.text}
