@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from pathlib import Path
 
@@ -10,6 +11,8 @@ from lying import command
 from meshfold.core import Schema, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
+from meshfold.mesh.apps.runner import run_node
+from meshfold.mesh.cli.node_run import _with_traceback
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.runtime.problems import PROBLEMS_MAX
 from separate_folders import founded
@@ -172,3 +175,17 @@ async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) ->
         hub.read(level)
         shown = (await command(mesh, "route", "show", level.text, "--json")).document
         assert shown["node"] is None and "published" not in shown and list(shown["readers"]) == ["hub"]
+
+
+async def test_a_node_whose_app_has_failed_is_silent(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        await until(lambda: hub.session.runtime.directory.alive(node.session.runtime.identity.tag))
+        raise FileNotFoundError("no device")
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", lambda *_: None)
+    async with mesh.node("hub") as hub:
+        with pytest.raises(RuntimeError, match="the app failed: no device"):
+            await run_node(mesh.node("edge"), _with_traceback(app))
+        await until(lambda: hub.session.voter.silent_members() == ["edge"])

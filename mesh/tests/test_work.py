@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from lying import command
 from meshfold.consensus import Lease
 from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
@@ -419,6 +420,28 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
             (row,) = (row for row in (await a.query("flow", node="a"))["routes"] if "task" in row)
             assert row["ended"] and row["unknown_tail"] > 0
             assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}
+
+
+@pytest.mark.slow
+async def test_doctor_warns_of_work_that_runs_nowhere(mesh: LocalMesh) -> None:
+    async def checks() -> list[dict[str, Any]]:
+        return [
+            row
+            for row in (await command(mesh, "doctor", "--json")).document["checks"]
+            if row["name"] == "work"
+        ]
+
+    async with mesh.node("hub") as hub:
+        hub.share(NUMBERS, contract="at_least_once")
+        async with worker(mesh, "a") as a:
+            await a.singleton("line/totals", lease=WAIT_S)(add_up).ready(WAIT_S)
+            assert "every task has a node" in str(await checks())
+        async with asyncio.timeout(2 * WAIT_S):
+            while "every task has a node" in str(warning := (await checks())[0]):
+                pass
+        assert "no node is known to run line/totals/main" in str(warning)
+        assert (await command(mesh, *warning["fix"].rpartition("meshfold ")[2].split())).code == 0
+        assert not await checks()
 
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:

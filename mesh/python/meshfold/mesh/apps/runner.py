@@ -103,7 +103,8 @@ def run_app(node: Node, app: App) -> None:
     mesh that it leaves, and this returns.
 
     :param node: a node that is not connected yet, such as `Node.open("sensor")`
-    :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has left
+    :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has stopped. The mesh
+        then reports the node as silent
     """
     asyncio.run(run_node(node, app))
 
@@ -137,7 +138,12 @@ async def run_node(
             starting = None
             if on_ready is not None:
                 await on_ready(node)
-            await _run_app(app(node, stop), stop)
+            heartbeats = node.session.heartbeats
+            try:
+                await _run_app(app(node, stop), stop)
+            except Exception:
+                heartbeats.failed = True
+                raise
     except asyncio.CancelledError:
         if starting is None or not stop.is_set():
             raise

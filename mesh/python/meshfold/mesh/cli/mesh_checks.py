@@ -14,6 +14,7 @@ from meshfold.mesh.cli.ask_all import unanswered
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import CLOCK_MS_MAX
 
@@ -32,6 +33,7 @@ __all__ = (
     "server_check",
     "store_check",
     "voters_check",
+    "work_checks",
 )
 
 #: Messages may have half a MiB, and the login of a node with many grants is long.
@@ -247,6 +249,28 @@ def load_check(statuses: Mapping[str, Any]) -> dict[str, Any]:
     )
 
 
+def work_checks(
+    statuses: Mapping[str, Any], voters: tuple[str, ...], journals: list[str]
+) -> list[dict[str, Any]]:
+    """Warn of tasks that have a saved state and no node. A mesh without work has no such check."""
+    led = {one["group"] for one in groups_of(statuses, voters)[0] if one["leader"] is not None}
+    idle = {
+        one: task.text for one in journals if (task := TaskName.of_journal(one)) and task.election not in led
+    }
+    if not idle:
+        return [check("work", True, "every task has a node")] if journals else []
+    fix = f"start a node that declares the work. If it has ended for good, remove its state: meshfold route purge {min(idle)} --yes"
+    return [
+        check(
+            "work",
+            True,
+            f"no node is known to run {', '.join(sorted(idle.values())[:LISTED_MAX])}",
+            fix,
+            warn=True,
+        )
+    ]
+
+
 def member_checks(found: MeshState) -> list[dict[str, Any]]:
     """Check that all nodes answer and report no problems."""
     answers = found.answers
@@ -259,4 +283,5 @@ def member_checks(found: MeshState) -> list[dict[str, Any]]:
             "check the process, the network and the log of each node that does not answer",
         ),
         check("members", not problems, "; ".join(problems) or "no problem is reported"),
+        *work_checks(answers["answers"], found.voters, found.store.get("journals", [])),
     ]

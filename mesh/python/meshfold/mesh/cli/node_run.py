@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core import escape_token
-from meshfold.core.errors import ConfigError
-from meshfold.mesh.apps.runner import load_app, run_node
+from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.mesh.apps.runner import App, load_app, run_node
 from meshfold.mesh.cli.support import configure_logs, say
 from meshfold.mesh.config import NodeSettings, configured_login, configured_tls, load_settings
 from meshfold.mesh.config.find_mesh import find_mesh
@@ -39,10 +39,24 @@ def run_in_foreground(config: Path | None, options: dict[str, Any], wait_s: floa
     configure_logs(settings.log_level, settings.log_format)
     if settings.dir is None:
         raise ConfigError("a node needs a folder for its state", fix="name one with --dir", item="dir")
-    app = load_app(settings.app, settings.read)
+    app = _with_traceback(load_app(settings.app, settings.read))
     # Process 1 of a container ignores signals without a handler. This one makes it stoppable while it joins and connects.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s))
+
+
+def _with_traceback(app: App) -> App:
+    """Keep an `OSError` of the app from being reported in one line, as if it were the command's own."""
+
+    async def run(node: Node, stop: asyncio.Event) -> None:
+        try:
+            await app(node, stop)
+        except MeshfoldError:
+            raise
+        except OSError as error:
+            raise RuntimeError(f"the app failed: {error}") from error
+
+    return run
 
 
 async def _run(

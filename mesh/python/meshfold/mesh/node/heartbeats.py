@@ -51,6 +51,8 @@ class Heartbeats:
         self._contacts = contacts
         self._voter = voter
         self._counter = 0
+        #: whether the node ends because its app failed. It then reports no clean stop, so that the voters miss it
+        self.failed = False
         self._last: Heartbeat | None = None
         self._job: asyncio.Task[None] | None = None
         #: by the subjects that they are sent on
@@ -173,4 +175,4 @@ class Heartbeats:
         await end_jobs((self._job,))
         if self._runtime.transport.connected:
             with contextlib.suppress(TransportClosed, KeyMissing):
-                await self.beat(closing=True)
+                await self.beat(closing=not self.failed)

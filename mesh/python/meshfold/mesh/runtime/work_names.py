@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from meshfold.consensus import check_name
-from meshfold.core import Address, Route, Schema
+from meshfold.core import Address, Route, Schema, unescape_token
 from meshfold.core.model.registry import Action
 from meshfold.mesh.runtime.authorization import missing_grant
 from meshfold.security import GrantBook, Identity
@@ -26,6 +26,15 @@ class TaskName(NamedTuple):
         """Return the task that an election is for. None for other elections."""
         work, _, task = election.removeprefix(_PREFIX).rpartition("/")
         return cls(work, task) if election.startswith(_PREFIX) and work else None
+
+    @classmethod
+    def of_journal(cls, address: str) -> TaskName | None:
+        """Return the task whose journal has an address. None for other routes."""
+        match address.split("."):
+            case ["state", "internal", "work", work, task, "state"]:
+                return cls(unescape_token(work), unescape_token(task))
+            case _:
+                return None
 
     @property
     def text(self) -> str:

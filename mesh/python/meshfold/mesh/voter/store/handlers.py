@@ -37,6 +37,7 @@ from meshfold.mesh.payloads.server import authorize
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.authorization import grants_about, require_action, require_admin
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
@@ -363,6 +364,11 @@ class StoreHandlers:
         found: dict[str, Any] = {
             "stream": name,
             "routes": len(self._catalog.routes()),
+            "journals": [
+                one
+                for one in filter(TaskName.of_journal, self._catalog.routes())
+                if self._runtime.book.decide(sender.tag, Action.META_READ, Address.parse(one)).allowed
+            ],
             "losses": head.losses if head else 0,
         }
         if name is not None:
