@@ -140,8 +140,9 @@ async def test_the_control_log_goes_on_whatever_the_clocks_of_its_voters_say(
                 assert found is not None
                 assert found.value == leader.encode()
                 # A policy needs the signatures of a majority.
-                before = voters.control(leader).policy_store.record.epochs
-                assert (await voters.control(leader).policy_store.rotate(())).epochs != before
+                store = voters.control(leader).policy_store
+                before = store.record.epochs
+                assert (await voters.while_leading(leader, store.rotate, ())).epochs != before
     finally:
         await voters.stop(*list(voters.nodes))
 

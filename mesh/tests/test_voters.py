@@ -214,9 +214,10 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
         (forged, "key"),
     ):
         with pytest.raises(FrameRejected) as caught:
-            await ask(voters.nodes[leader], proposed)
+            await voters.while_leading(leader, ask, voters.nodes[leader], proposed)
         assert caught.value.reason == reason
     async with voters.mesh.node("edge") as edge:
+        leading = voters.nodes[leader].session.runtime.identity
         for command, args in (
             ("policy_sign", {}),
             ("voter_keys", {"names": ["root/d/0"]}),
@@ -226,9 +227,7 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
             ("voter_grace", {"seconds": 60}),
         ):
             with pytest.raises(GrantDenied):
-                await edge.session.requester.ask(
-                    voters.nodes[leader].session.runtime.identity, command, args, WAIT_S
-                )
+                await voters.while_leading(leader, edge.session.requester.ask, leading, command, args, WAIT_S)
 
 
 async def test_a_voter_whose_votes_are_lost_does_not_vote_again(voters: Voters) -> None:

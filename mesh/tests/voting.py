@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader
@@ -17,6 +19,7 @@ from waiting import POLL_S
 
 __all__ = ("NAMES", "WAIT_S", "RunningNodes", "Voters")
 
+T = TypeVar("T")
 WAIT_S = 60.0
 NAMES = ("hub", "hub-2", "hub-3")
 
@@ -67,6 +70,14 @@ class RunningNodes(ABC):
                 assert isinstance(log, RaftLog)
                 with contextlib.suppress(NoQuorum, NotLeader):
                     await log.transfer(raft_id(self.nodes[name].session.runtime.identity.tag))
+
+    async def while_leading(self, name: str, call: Callable[..., Awaitable[T]], *args: object) -> T:
+        """Make a call that needs a voter to lead. Repeat it after an election, which a stalled machine can cause at any time."""
+        async with asyncio.timeout(WAIT_S):
+            while True:
+                await self.lead(name)
+                with contextlib.suppress(NotLeader):
+                    return await call(*args)
 
 
 class Voters(RunningNodes):
