@@ -177,6 +177,16 @@ async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) ->
         assert shown["node"] is None and "published" not in shown and list(shown["readers"]) == ["hub"]
 
 
+@pytest.mark.slow
+async def test_a_reader_that_has_heard_no_producer_is_listed(mesh: LocalMesh) -> None:
+    level = route("edge", "tank", "level", schema=Schema.int())
+    async with mesh.node("hub") as hub:
+        hub.read(level)
+        (row,) = (await command(mesh, "top", "--json")).document["routes"]
+        assert (row["route"], row["reader"]) == (level.text, "hub")
+        assert "has heard no producer" in (await command(mesh, "audit", "flow")).out
+
+
 async def test_a_node_whose_app_has_failed_is_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

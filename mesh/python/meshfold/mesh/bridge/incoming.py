@@ -421,11 +421,17 @@ class IncomingBridge(Bridge):
             self._unknown_tails.setdefault(producer, TAP_EVENTS_MAX)
 
     def flow(self, reader: str) -> list[dict[str, Any]]:
-        """The accounting of each incarnation of a producer: `offered = delivered + dropped + pending`."""
-        return [
+        """The accounting of each incarnation of a producer: `offered = delivered + dropped + pending`.
+
+        Until an open bridge has heard a producer, it has one row without a producer.
+        """
+        rows = [
             self._row(reader, Producer(known.producer, known.incarnation), known.counters, known.last)
             for known in self.inlet.producers()
         ]
+        if rows or self._state in ("closed", "failed"):
+            return rows
+        return [self._row(reader, Producer(b"", b""), sum_counters([]), 0)]
 
     def _row(self, reader: str, producer: Producer, counters: Any, last_seq: int) -> dict[str, Any]:
         checkpoint = self._checkpoints.get(producer)

@@ -197,7 +197,6 @@ def why(
 def flow(call: Call) -> None:
     """The accounting equation of every route at every reader, a line for each life of its producer.
 
-    A live reader that has not heard a producer yet has no line.
     Exit code 1 if something is unexplained or a node did not answer.
 
     Example: meshfold audit flow
@@ -210,6 +209,7 @@ def flow(call: Call) -> None:
             f"{row['route']:<28} {row['reader']:<8} offered {row['offered']} = delivered {row['delivered']}"
             f" + dropped {_dropped(row['dropped'])} + pending {row['pending']}"
             + (f"  unknown tail up to {row['unknown_tail']}" if row["unknown_tail"] else "")
+            + ("" if row["incarnation"] else "  has heard no producer")
             + (f"  in task {row['task']}" if "task" in row else "")
             + (_life(row) if row["incarnation"] and lives[row["route"], row["reader"]] > 1 else "")
             for row in found["routes"]

@@ -96,12 +96,9 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
     everyone = await ask_everyone(node, "flow", only=found["route"])
     rows: dict[str, list[dict[str, Any]]] = {}
     for name, answer in everyone.answers.items():
-        reported = [row for row in answer["routes"] if row["route"] == found["route"]]
-        for row in reported:
-            rows.setdefault(reader_of(name, row), []).append(row)
-        if not reported and name in found.get("readers", ()):
-            # A live reader has no accounting before it has heard a producer.
-            rows[name] = []
+        for row in answer["routes"]:
+            if row["route"] == found["route"]:
+                rows.setdefault(reader_of(name, row), []).append(row)
     readers = {name: totals_of(own) for name, own in rows.items()}
     return found | {"readers": readers, "silent": list(everyone.silent)}
 

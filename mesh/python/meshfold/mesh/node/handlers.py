@@ -229,8 +229,8 @@ class NodeHandlers:
         """The name of a row's producer, and whether its incarnation has ended."""
         sender, directory = row.get("sender", row["producer"]), self._runtime.directory
         tag = bytes.fromhex(sender)
-        if sender != row["producer"]:
-            # The producer is a task, which outlives its nodes.
+        if not sender or sender != row["producer"]:
+            # The reader waits for a producer, or the producer is a task, which outlives its nodes.
             runs = True
         elif "sender" in row and directory.incarnation(tag) is None:
             # A reader of the store gets no heartbeats. It only knows that an incarnation has a successor.
