@@ -87,14 +87,14 @@ class Up:
     def stop(self) -> None:
         """Stop it, and kill it if it does not react."""
         self.children()
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGINT)
-            try:
-                self.process.communicate(timeout=RUN_S)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.communicate()
-        self.log.close()
+        # Leaving the block closes the pipe, also of a process that has ended by itself.
+        with self.log, self.process:
+            if self.process.poll() is None:
+                self.process.send_signal(signal.SIGINT)
+                try:
+                    self.process.communicate(timeout=RUN_S)
+                except subprocess.TimeoutExpired:
+                    self.process.kill()
 
 
 @pytest.fixture

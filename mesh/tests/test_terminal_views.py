@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from meshfold.mesh.cli.status import screen_of as status_screen
 from meshfold.mesh.cli.top import screen_of
-from meshfold.mesh.up import render
+from meshfold.mesh.up.view import render
 from rich.console import Console
 
 ROW = {

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import random
+from pathlib import Path
 
 import pytest
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.apps.host_sampler import Sampler, routes_of
 from meshfold.mesh.cli.support import parse_duration
+from meshfold.mesh.up import node_process
 from meshfold.mesh.up.wire_tap import MessageCounter
 
 
@@ -68,3 +71,19 @@ def test_hl6_what_is_no_duration_is_refused_with_a_unit_hint(text: str) -> None:
 @pytest.mark.parametrize(("text", "seconds"), [("15s", 15.0), ("500ms", 0.5), ("1.5m", 90.0), ("1h", 3600.0)])
 def test_a_duration_is_read_in_seconds(text: str, seconds: float) -> None:
     assert parse_duration(text, "--for") == seconds
+
+
+async def test_a_node_that_is_not_ready_is_called_slow_or_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    marks = tmp_path / "marks.json"
+    marks.write_text("{}")
+    node = node_process.NodeProcess("edge", tmp_path / "no-context.json", marks, tmp_path, print, os.environ)
+    await node.start()
+    with monkeypatch.context() as impatient, pytest.raises(ConfigError, match="edge is not ready after 0 s"):
+        impatient.setattr(node_process, "READY_S", 0.0)
+        await node.wait_ready()
+    with pytest.raises(ConfigError, match=r"edge ended before it was ready: .*no-context\.json"):
+        await node.wait_ready()
+    await node.stop()
+    assert "Warning" not in (tmp_path / "edge.log").read_text()

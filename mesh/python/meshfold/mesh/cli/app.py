@@ -125,7 +125,8 @@ def up(
     with exit_on_interrupt():
         import asyncio
 
-        from meshfold.mesh.up import Supervisor, render
+        from meshfold.mesh.up.supervisor import Supervisor
+        from meshfold.mesh.up.view import render
 
     configure_logs(log_level, log_format)
     for_s = None if for_ is None else parse_duration(for_, "--for")

@@ -17,7 +17,8 @@ from meshfold.mesh.broker import guarded
 __all__ = ("NodeProcess",)
 
 STOP_S = 10.0
-READY_S = 30.0
+#: A small or busy machine needs most of this time to start Python.
+READY_S = 120.0
 
 
 class NodeProcess:
@@ -88,10 +89,12 @@ class NodeProcess:
         ready = asyncio.create_task(self.ready.wait())
         assert self._reader is not None
         await asyncio.wait({ready, self._reader}, timeout=READY_S, return_when=asyncio.FIRST_COMPLETED)
-        if not self.ready.is_set():
-            ready.cancel()
-            lines = self._log_path.read_text(errors="replace").strip().splitlines() or ["it said nothing"]
-            raise ConfigError(f"node {self.name} did not become ready: {lines[-1]}", item=self.name)
+        if self.ready.is_set():
+            return
+        ready.cancel()
+        what = "ended before it was ready" if self._reader.done() else f"is not ready after {READY_S:g} s"
+        last = self._log_path.read_text(errors="replace").strip().splitlines()[-1:]
+        raise ConfigError(": ".join([f"node {self.name} {what}", *last]), item=self.name)
 
     async def stop(self) -> None:
         """Send SIGTERM, and SIGKILL after 10 s. Return when the process has ended. Idempotent."""
