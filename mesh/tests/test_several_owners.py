@@ -22,3 +22,10 @@ async def test_all_owners_are_named_and_the_newest_event_is_the_latest(mesh: Loc
             "b": 2,
         }
         assert (await command(mesh, "route", "latest", ALARM.text, "--json")).document["value"] == 3
+
+
+async def test_a_route_that_is_not_shared_is_listed_with_all_its_nodes(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
+        for node in (a, b):
+            node.graph.publish(ALARM, 1)
+        assert "a, b (not shared)" in (await command(mesh, "route", "ls")).out

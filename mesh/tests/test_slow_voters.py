@@ -32,6 +32,22 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
         assert "problem: edge: has waited" in screen
 
 
+async def test_status_names_no_leader_whose_lease_has_ended_at_its_node(mesh: LocalMesh) -> None:
+    async def unanswered(*_: object) -> Any:
+        raise NoQuorum("no majority", group="control")
+
+    async def leaders() -> list[str]:
+        return [one["leader"] for one in (await _status(operator))["groups"] if one["group"] == "line"]
+
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        lease = await edge.election("line").campaign(lease=60.0)
+        assert await leaders() == ["edge"]
+        hub.session.responder.answers("election_resign", unanswered)
+        await lease.resign()
+        assert (await operator.election("line").leader()) is not None, "the voter has not heard of it"
+        assert await leaders() == []
+
+
 async def test_status_says_when_the_leader_cannot_list_the_elections(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""The state of each consensus group, from the `status` answers of its voters. Other nodes only say where they are candidates."""
+"""The state of each consensus group, from the `status` answers of its voters. Other nodes only speak for themselves."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ def groups_of(
     :param voters: names of the voters, from their signed identities
     """
     groups, wrong = _known_to_voters(answers, voters)
+    groups = [group for group in groups if not _has_ended(group, answers)]
     campaigns = {name: document.get("campaigns", {}) for name, document in sorted(answers.items())}
     elections = {election for own in campaigns.values() for election in own}
     for election in sorted(elections - {group["group"] for group in groups}):
@@ -34,6 +35,12 @@ def groups_of(
             if wait_s >= LEADERLESS_S
         ]
     return groups, wrong
+
+
+def _has_ended(group: Mapping[str, Any], answers: Mapping[str, Mapping[str, Any]]) -> bool:
+    """Whether the leader of an election says that its lease has ended. The voters learn that later."""
+    ended = answers.get(group["leader"], {}).get("ended_leases", {})
+    return group.get("kind") == "election" and ended.get(group["group"]) == group["term"]
 
 
 def _known_to_voters(

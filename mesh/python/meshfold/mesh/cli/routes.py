@@ -37,7 +37,8 @@ app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
 async def _catalog(node: Any) -> dict[str, Any]:
     """Return `routes`, and `silent`, the nodes that did not answer.
 
-    A route has its `owners`, with the events that each has published, and its `readers`. Its other fields are those of the busiest owner.
+    A route has its `owners`, with the events that each has published, its `readers`, and the nodes that have it but keep it `local`.
+    Its other fields are those of the busiest owner.
     """
     everyone = await ask_everyone(node, "catalog")
     rows = [row | {"node": name} for name, answer in everyone.answers.items() for row in answer["routes"]]
@@ -47,7 +48,8 @@ async def _catalog(node: Any) -> dict[str, Any]:
         same = list(group)
         owners = {row["node"]: row["published"] for row in same if row["direction"] == "share"}
         readers = sorted(row["node"] for row in same if row["direction"] == "read")
-        routes.append(same[-1] | {"owners": owners, "readers": readers})
+        local = sorted(row["node"] for row in same if row["direction"] == "local")
+        routes.append(same[-1] | {"owners": owners, "readers": readers} | ({"local": local} if local else {}))
     return {"routes": routes, "silent": list(everyone.silent)}
 
 
@@ -162,7 +164,9 @@ async def _latest_events(node: Any, text: str) -> list[dict[str, Any]]:
 
 
 def _owners(row: dict[str, Any]) -> str:
-    return "(no owner answers)" if row["direction"] == "read" else ", ".join(row["owners"]) or row["node"]
+    if row["direction"] == "local":
+        return f"{', '.join(row['local'])} (not shared)"
+    return ", ".join(row["owners"]) or "(no owner answers)"
 
 
 @app.command("ls")

@@ -172,7 +172,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
     dropped = ", ".join(f"{reason} {count}" for reason, count in row["dropped"].items()) or "0"
     return (
         row["route"],
-        row["reader"] or "(nobody)",
+        row["reader"] or "(no other node)",
         f"{row['rate_hz']:.1f}",
         "-" if row["credit"] is None else str(row["credit"]),
         str(row["lag"]),

@@ -128,6 +128,7 @@ class NodeHandlers:
             "members": [asdict(one) for one in runtime.directory.members()],
             "groups": await control.groups() if control is not None else [],
             "campaigns": self._electorate.campaigns(),
+            "ended_leases": self._electorate.ended_leases(),
             "problems": self._problems(),
             "work": [row for row in self._failover.figures() if self._may_read(sender)(row["route"])],
             "rejected": dict(runtime.refusals.rejected),

@@ -62,9 +62,12 @@ class VoterWatch:
             if left_ms > 0
             else "its grace period has ended, so it sends nothing"
         )
-        runtime.problems.report(
-            "grace", f"no voter has confirmed the policy for {duration_text(age_ms)}: {effect}"
+        cause = (
+            f"no voter has confirmed the policy for {duration_text(age_ms)}"
+            if age_ms >= POLICY_LATE_MS
+            else "it hears no majority of the voters"
         )
+        runtime.problems.report("grace", f"{cause}: {effect}")
 
     def _check(self, now_s: float) -> None:
         runtime = self._runtime

@@ -51,6 +51,7 @@ class _Machine(TypedDict, total=False):
     server: str
     work: list[_Task]
     campaigns: dict[str, float]
+    ended_leases: dict[str, int]
 
 
 class _Status(_Machine):

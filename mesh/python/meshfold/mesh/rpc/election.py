@@ -23,6 +23,7 @@ from meshfold.consensus import (
     check_lease,
     check_name,
 )
+from meshfold.consensus.holding import Holding
 from meshfold.core.errors import NoQuorum, NotLeader, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Clock
 from meshfold.mesh.reply import Reply
@@ -36,6 +37,8 @@ ASK_S: Final = 1.0
 OBSERVE_S: Final = 0.25
 #: A node counts as a candidate for this time after its next query was due.
 CANDIDATE_S: Final = 3.0
+#: The newest leases that a node remembers, to report those that have ended.
+LEASES_MAX: Final = 1024
 
 
 @dataclass(slots=True)
@@ -52,12 +55,22 @@ class MeshElectorate:
         self._voters = voters
         self._campaign_s = ASK_S
         self._campaigns: dict[str, _Campaign] = {}
+        #: by election and number of the token, the oldest first
+        self._leases: dict[tuple[str, int], Holding] = {}
 
     def campaigns(self) -> dict[str, float]:
         """The elections in which this node is a candidate, with the seconds since it last knew of a leader."""
         now_s = time.monotonic()
         self._campaigns = {name: one for name, one in self._campaigns.items() if one.ends_s > now_s}
         return {name: max(0.0, now_s - one.led_s) for name, one in self._campaigns.items()}
+
+    def ended_leases(self) -> dict[str, int]:
+        """The number of the last token of each election whose lease has ended at this node, but maybe not at the voters.
+
+        A new leader of the voters extends every lease that it finds in the log.
+        """
+        now_ns = time.monotonic_ns()
+        return {name: number for (name, number), one in self._leases.items() if not one.valid(now_ns)}
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
         """Ask for the lease once."""
@@ -71,7 +84,7 @@ class MeshElectorate:
             own.ends_s = max(own.led_s, time.monotonic()) + CANDIDATE_S
 
     async def _ask_for_lease(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
-        asked = {"name": name, "claim": claim, "lease_s": lease_s}
+        asked, sent_ns = {"name": name, "claim": claim, "lease_s": lease_s}, time.monotonic_ns()
         try:
             answer = await self._voters.ask_once("election_campaign", asked, self._campaign_s)
         except TransportTimeout as error:
@@ -83,17 +96,26 @@ class MeshElectorate:
         if "token" not in answer:
             return Busy(str(answer["leader"]), int(answer["retry_ms"]))
         timing = LeaseTiming(answer["lease_ms"], answer["keep_alive_ms"], answer["election_ms"])
-        return Granted(Token(name, int(answer["token"]), bytes.fromhex(str(answer["proof"]))), timing)
+        token = Token(name, int(answer["token"]), bytes.fromhex(str(answer["proof"])))
+        self._leases[name, token.number] = Holding(sent_ns=sent_ns, held_ns=timing.held_ns, now_ns=sent_ns)
+        if len(self._leases) > LEASES_MAX:
+            del self._leases[next(iter(self._leases))]
+        return Granted(token, timing)
 
     async def keep_alive(self, token: Token, timeout_s: float) -> None:
         """Renew the lease once."""
         args = {"name": token.election, "token": token.number, "signer": token.proof[:8].hex()}
+        sent_ns = time.monotonic_ns()
         await self._voters.ask_once("election_keep", args, timeout_s)
         self._campaigns.pop(token.election, None)
+        if (holding := self._leases.get((token.election, token.number))) is not None:
+            holding.answered(sent_ns, time.monotonic_ns())
 
     async def resign(self, token: Token) -> bool:
         """Give the lease back. Return whether it was still held."""
         self._campaigns.pop(token.election, None)
+        if (holding := self._leases.get((token.election, token.number))) is not None:
+            holding.give_up()
         args = {"name": token.election, "token": token.number}
         return bool((await self._voters.ask_once("election_resign", args, ASK_S))["held"])
 
