@@ -29,6 +29,15 @@ async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() 
     assert len(asked) == 1 and silent_in(tree) == {"b: too slow"} and "not retained" not in text
 
 
+async def test_a_producer_that_is_no_member_is_not_called_a_node() -> None:
+    async def ask(*_: object) -> None:
+        return None
+
+    graph = Graph()
+    tree = await LineageWalk(graph, {}, bytes.hex, ask).walk(graph.publish(alarm, 1).id)
+    assert f"of producer {graph.producer.hex()} (a task or an unknown node)" in next(cause_lines(tree))
+
+
 async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> None:
     sensor, graph, asked = Graph(), Graph(), list[str]()
     parents = [*(sensor.publish(load, 1) for _ in range(600)), sensor.publish(means, 1)]

@@ -12,6 +12,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
 from meshfold.mesh.apps.runner import run_node
+from meshfold.mesh.cli.mesh_checks import failure_checks
 from meshfold.mesh.cli.node_run import _with_traceback
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.runtime.problems import PROBLEMS_MAX
@@ -83,7 +84,8 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
         with monkeypatch.context() as cut:
             cut.setattr(edge.session.runtime.transport, "send", nothing)
             await until(lambda: hub.session.voter.silent_members() == ["edge"])
-            assert (await operator.audit_flow())["silent"] == ["edge: it fell silent"]
+            flow = await operator.audit_flow()
+            assert flow["silent"] == ["edge: it fell silent"] and flow["routes"][0]["silent"]
             assert tail() > 0
             assert any("edge is silent" in problem for problem in await told_by(hub))
         await until(lambda: tail() == 0)
@@ -199,3 +201,18 @@ async def test_a_node_whose_app_has_failed_is_silent(
         with pytest.raises(RuntimeError, match="the app failed: no device"):
             await run_node(mesh.node("edge"), _with_traceback(app))
         await until(lambda: hub.session.voter.silent_members() == ["edge"])
+
+
+async def test_an_operator_that_raises_is_logged_and_doctor_warns(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.node.failure_log.CHECK_S", 0.01)
+    level, ratio = (route("hub", "tank", name, schema=Schema.float()) for name in ("level", "ratio"))
+    async with mesh.node("hub") as hub:
+        hub.graph.pipe(level).map(lambda value: value / 0).into(ratio)
+        hub.graph.publish_many(level, [1.0, 2.0])
+        await until(lambda: "hub, failure 2: " in caplog.text)
+        hub.graph.publish(level, 3.0)
+        (warning,) = failure_checks((await hub.query("status"))["answers"])
+        assert "3 at hub" in warning["detail"]
+    assert caplog.text.count("ZeroDivisionError") == 1

@@ -39,13 +39,17 @@ async def test_status_names_no_leader_whose_lease_has_ended_at_its_node(mesh: Lo
     async def leaders() -> list[str]:
         return [one["leader"] for one in (await _status(operator))["groups"] if one["group"] == "line"]
 
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        lease = await edge.election("line").campaign(lease=60.0)
-        assert await leaders() == ["edge"]
-        hub.session.responder.answers("election_resign", unanswered)
-        await lease.resign()
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        async with mesh.node("edge") as edge:
+            lease = await edge.election("line").campaign(lease=60.0)
+            assert await leaders() == ["edge"]
+            hub.session.responder.answers("election_resign", unanswered)
+            await lease.resign()
+            assert await leaders() == []
+        async with mesh.node("edge") as edge:
+            await until(lambda: hub.session.runtime.directory.alive(bytes.fromhex(edge.id)))
+            assert await leaders() == [], "nor after a restart"
         assert (await operator.election("line").leader()) is not None, "the voter has not heard of it"
-        assert await leaders() == []
 
 
 async def test_status_says_when_the_leader_cannot_list_the_elections(

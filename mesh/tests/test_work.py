@@ -444,6 +444,15 @@ async def test_doctor_warns_of_work_that_runs_nowhere(mesh: LocalMesh) -> None:
         assert not await checks()
 
 
+async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, worker(mesh, "a") as a:
+        hub.share(NUMBERS, contract="at_least_once")
+        work = a.singleton("copy", lease=WAIT_S)(lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS))
+        await work.ready(WAIT_S)
+        await until(lambda: a.session.failover.terms())
+        assert (await a.query("status", node="a"))["leads"] == ["work/copy/main"]
+
+
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS, contract="at_least_once")

@@ -1,4 +1,4 @@
-"""Durations as users write them."""
+"""Durations as users write and read them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 from meshfold.core.errors import ConfigError
 
-__all__ = ("parse_duration",)
+__all__ = ("duration_text", "parse_duration")
 
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 DURATION_S_MAX = 366 * 86_400.0
@@ -26,3 +26,11 @@ def parse_duration(text: str, option: str) -> float:
             item=option,
         )
     return seconds
+
+
+def duration_text(ms: int) -> str:
+    """Format a duration for people, rounded down."""
+    for unit, size in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
+        if ms >= 2 * size:
+            return f"{ms // size} {unit}"
+    return f"{ms // 1000} s"

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
-__all__ = ("reader_of", "totals_of")
+from meshfold.mesh.durations import duration_text
+
+__all__ = ("behind_text", "reader_of", "totals_of")
+
+#: A reader of the store that is fewer seconds behind counts as up to date.
+BEHIND_S_MIN: Final = 2.0
 
 
 def reader_of(node: str, row: Mapping[str, Any]) -> str:
@@ -14,8 +19,17 @@ def reader_of(node: str, row: Mapping[str, Any]) -> str:
     return f"{node} ({row['task']})" if "task" in row else node
 
 
-def totals_of(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Add up the rows of a `flow` answer. A reader measures the rate of a whole route, so its running producers get equal shares."""
+def behind_text(row: Mapping[str, Any]) -> str:
+    """Return how far a reader of the store is behind, such as `19 min behind`. The text is empty if it is up to date."""
+    behind_s = row.get("behind_s", 0.0)
+    return f"{duration_text(int(behind_s * 1000))} behind" if behind_s >= BEHIND_S_MIN else ""
+
+
+def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
+    """Add up the rows of a `flow` answer. A reader measures the rate of a whole route, so its running producers get equal shares.
+
+    :param local: the answer's rows of readers inside the node. What they have dropped counts as lost
+    """
     rates: dict[str, float] = {}
     running: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for row in rows:
@@ -33,7 +47,8 @@ def totals_of(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         "routes": len(rates),
         "rate_hz": sum(rates.values()),
         "pending": sum(row["pending"] for row in rows),
-        "lost": sum(sum(row["dropped"].values()) for row in rows),
+        "behind_s": max((row.get("behind_s", 0.0) for row in rows), default=0.0),
+        "lost": sum(sum(row["dropped"].values()) for row in (*rows, *local)),
         "unexplained": sum(abs(row["unexplained"]) for row in rows),
         "producers": producers,
     }

@@ -53,6 +53,7 @@ from meshfold.mesh.cli.support import (
     say,
     standard_streams,
 )
+from meshfold.mesh.flow_totals import behind_text
 
 __all__ = ("app", "run")
 
@@ -198,37 +199,47 @@ def why(
 def flow(call: Call) -> None:
     """The accounting equation of every route at every reader, a line for each life of its producer.
 
+    A reader inside a node, such as a stream, has a line if it has dropped events.
     Exit code 1 if something is unexplained or a node did not answer.
 
     Example: meshfold audit flow
     """
     document = call.run(lambda node: node.audit_flow())
 
-    def lines(found: dict[str, Any]) -> list[str]:
-        lives = Counter((row["route"], row["reader"]) for row in found["routes"])
-        out = [
-            f"{row['route']:<28} {row['reader']:<8} offered {row['offered']} = delivered {row['delivered']}"
-            f" + dropped {_dropped(row['dropped'])} + pending {row['pending']}"
-            + (f"  unknown tail up to {row['unknown_tail']}" if row["unknown_tail"] else "")
-            + ("" if row["incarnation"] else "  has heard no producer")
-            + (f"  in task {row['task']}" if "task" in row else "")
-            + (_life(row) if row["incarnation"] and lives[row["route"], row["reader"]] > 1 else "")
-            for row in found["routes"]
-        ]
-        silent = found["silent"]
-        return [
-            *out,
-            f"{found['unexplained']} unexplained" + (" at the nodes that answered" if silent else ""),
-            *unanswered(silent),
-        ]
-
-    call.emit(document, lines)
+    call.emit(document, _flow_lines)
     raise typer.Exit(exit_code(document["silent"], holds=document["unexplained"] == 0))
+
+
+def _flow_lines(found: dict[str, Any]) -> list[str]:
+    lives = Counter((row["route"], row["reader"]) for row in found["routes"])
+    out = [
+        _equation(row, row["pending"])
+        + (f"  unknown tail up to {row['unknown_tail']}" if row["unknown_tail"] else "")
+        + ("" if row["incarnation"] else "  has heard no producer")
+        + (f"  in task {row['task']}" if "task" in row else "")
+        + (_life(row) if row["incarnation"] and lives[row["route"], row["reader"]] > 1 else "")
+        + (f"  reads the store {behind_text(row)}" if behind_text(row) else "")
+        for row in found["routes"]
+    ]
+    return [
+        *out,
+        *(f"{_equation(row, row['depth'])}  at a local {row['kind']}" for row in found["local"]),
+        f"{found['unexplained']} unexplained" + (" at the nodes that answered" if found["silent"] else ""),
+        *unanswered(found["silent"]),
+    ]
+
+
+def _equation(row: dict[str, Any], pending: int) -> str:
+    return (
+        f"{row['route']:<28} {row['reader']:<8} offered {row['offered']} = delivered {row['delivered']}"
+        f" + dropped {_dropped(row['dropped'])} + pending {pending}"
+    )
 
 
 def _life(row: dict[str, Any]) -> str:
     """Return the producer and incarnation of a row, for a route of which a reader heard several."""
-    return f"  from {row['producer_name']}, life {row['incarnation']}{' (ended)' if row['ended'] else ''}"
+    state = " (silent)" if row.get("silent") else " (ended)" if row["ended"] else ""
+    return f"  from {row['producer_name']}, life {row['incarnation']}{state}"
 
 
 def _dropped(reasons: dict[str, int]) -> str:

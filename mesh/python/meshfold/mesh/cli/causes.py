@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Any, Final
@@ -17,6 +18,8 @@ def cause_lines(tree: Tree, indent: str = "") -> Iterator[str]:
     """Yield a line for each event. Whatever is left out or unknown is named."""
     by = f" by {tree['operator']}" if tree.get("operator") else ""
     place = f"on {tree['node'] or 'a node'}"
+    if re.fullmatch("[0-9a-f]{16}", tree["node"]):
+        place = f"of producer {tree['node']} (a task or an unknown node)"
     if "task" in tree:
         place = f"in task {tree['task']} (now {place})"
     yield f"{indent}{tree['route'] or 'an event'} {place}{by}{_clock(tree.get('time'))}  {tree['event']}"

@@ -38,9 +38,9 @@ def groups_of(
 
 
 def _has_ended(group: Mapping[str, Any], answers: Mapping[str, Mapping[str, Any]]) -> bool:
-    """Whether the leader of an election says that its lease has ended. The voters learn that later."""
-    ended = answers.get(group["leader"], {}).get("ended_leases", {})
-    return group.get("kind") == "election" and ended.get(group["group"]) == group["term"]
+    """Whether the leader of an election says that it does not lead, as after a restart. The voters learn that later."""
+    leads = answers.get(group["leader"], {}).get("leads")
+    return group.get("kind") == "election" and leads is not None and group["group"] not in leads
 
 
 def _known_to_voters(

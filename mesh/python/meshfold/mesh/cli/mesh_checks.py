@@ -14,6 +14,7 @@ from meshfold.mesh.cli.ask_all import unanswered
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.flow_totals import behind_text, reader_of
 from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import CLOCK_MS_MAX
@@ -23,6 +24,7 @@ __all__ = (
     "backlog_check",
     "check",
     "clock_check",
+    "failure_checks",
     "fence_check",
     "inspect_mesh",
     "issuer_check",
@@ -230,7 +232,13 @@ def backlog_check(flows: Mapping[str, Any]) -> dict[str, Any]:
         for row in answer["routes"]
         if not row["ended"] and row["pending"] > BACKLOG_S_MAX * max(1, row["rate_hz"])
     ]
-    fix = "`meshfold top --sort lag` shows all. With credit 0 a reader is too slow; otherwise look at the producer"
+    behind += dict.fromkeys(
+        f"{reader_of(name, row)} reads {row['route']} {behind_text(row)}"
+        for name, answer in flows.items()
+        for row in answer["routes"]
+        if row.get("behind_s", 0.0) > BACKLOG_S_MAX
+    )
+    fix = "`meshfold top --sort lag` shows all. A reader that is behind or has credit 0 is too slow; otherwise look at the producer"
     return check(
         "backlog", True, "; ".join(behind[:LISTED_MAX]) or "no reader reports one", fix, warn=bool(behind)
     )
@@ -247,6 +255,13 @@ def load_check(statuses: Mapping[str, Any]) -> dict[str, Any]:
     return check(
         "load", True, "; ".join(late[:LISTED_MAX]) or "no node reports a delay", fix, warn=bool(late)
     )
+
+
+def failure_checks(statuses: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Warn of nodes whose observers or operators have raised exceptions. If there are none, there is no such check."""
+    failed = [f"{one['failures']} at {name}" for name, one in statuses.items() if one.get("failures")]
+    detail = f"exceptions in observers or operators since the start: {', '.join(failed[:LISTED_MAX])}"
+    return [check("failures", True, detail, "read the log of the node", warn=True)] if failed else []
 
 
 def work_checks(
@@ -283,5 +298,6 @@ def member_checks(found: MeshState) -> list[dict[str, Any]]:
             "check the process, the network and the log of each node that does not answer",
         ),
         check("members", not problems, "; ".join(problems) or "no problem is reported"),
+        *failure_checks(answers["answers"]),
         *work_checks(answers["answers"], found.voters, found.store.get("journals", [])),
     ]

@@ -16,7 +16,7 @@ from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.flow_totals import reader_of, totals_of
+from meshfold.mesh.flow_totals import behind_text, reader_of, totals_of
 
 __all__ = ("LOAD_S", "app", "find_route")
 
@@ -101,13 +101,18 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
         for row in answer["routes"]:
             if row["route"] == found["route"]:
                 rows.setdefault(reader_of(name, row), []).append(row)
-    readers = {name: totals_of(own) for name, own in rows.items()}
+    local = {
+        name: [row for row in answer.get("local", ()) if row["route"] == found["route"]]
+        for name, answer in everyone.answers.items()
+    }
+    readers = {name: totals_of(own, local.get(name, ())) for name, own in rows.items()}
     return found | {"readers": readers, "silent": list(everyone.silent)}
 
 
 def _route_lines(found: dict[str, Any]) -> list[str]:
     readers = [
         f"reader {name}: {one['rate_hz']:.1f}/s, {one['pending']} waiting, {one['lost']} lost"
+        + (f", reads the store {behind_text(one)}" if behind_text(one) else "")
         for name, one in found["readers"].items()
     ]
     return [

@@ -14,7 +14,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.cli.support import parse_duration
-from meshfold.mesh.flow_totals import reader_of
+from meshfold.mesh.flow_totals import behind_text, reader_of
 
 __all__ = ("rows_of", "screen_of", "top")
 
@@ -29,11 +29,13 @@ def rows_of(
     before: Mapping[str, Mapping[str, Any]],
     after: Mapping[str, Mapping[str, Any]],
     seconds: float,
+    local: Iterable[Mapping[str, Any]] = (),
 ) -> list[dict[str, Any]]:
     """Return a row for each route and reader. The reader is None for a shared route without readers.
 
     :param flow: rows of the accounting
     :param before: metrics snapshots by node; `after` is the same, `seconds` later. They give the rate of routes without readers.
+    :param local: rows of readers inside the nodes. Their drops are added to the row of their node, if it has one
     """
     rows: dict[tuple[str, str | None], dict[str, Any]] = {}
     for found in flow:
@@ -46,9 +48,12 @@ def rows_of(
         row["latency_ms"] = found["latency_ms"]
         if found.get("credit") is not None:
             row["credit"] = (row["credit"] or 0) + found["credit"]
-        row["lag"] = row["pending"]
+        row["lag"], row["behind_s"] = row["pending"], found.get("behind_s", 0.0)
         # A reader measures the rate of the whole route, and repeats it for each producer.
         row["rate_hz"] = round(found["rate_hz"], 2)
+    for found in local:
+        if (own := rows.get((found["route"], found["reader"]))) is not None:
+            own["dropped"] |= {f"{why} ({found['kind']})": count for why, count in found["dropped"].items()}
     read = {route for route, _ in rows}
     for node, vitals in after.items():
         earlier = _outgoing(before.get(node, {}))
@@ -82,13 +87,14 @@ def _empty(route: str, reader: str | None) -> dict[str, Any]:
         "latency_ms": {},
         "credit": None,
         "lag": 0,
+        "behind_s": 0.0,
     }
 
 
 def _sorted(rows: list[dict[str, Any]], by: Sort) -> list[dict[str, Any]]:
     keys: dict[str, Any] = {
         "rate": lambda row: -row["rate_hz"],
-        "lag": lambda row: -row["lag"],
+        "lag": lambda row: (-row["behind_s"] if behind_text(row) else 0, -row["lag"]),
         "dropped": lambda row: -sum(row["dropped"].values()),
         "route": lambda row: 0,
     }
@@ -108,7 +114,9 @@ class _Watch:
         self._node.session.discovery.member_list.subscribe()
         flow, everyone = await asyncio.gather(self._node.audit_flow(), self._node.query("vitals"))
         now = time.monotonic()
-        rows = rows_of(flow["routes"], self._vitals, everyone["answers"], max(1e-3, now - self._at))
+        rows = rows_of(
+            flow["routes"], self._vitals, everyone["answers"], max(1e-3, now - self._at), flow["local"]
+        )
         self._vitals, self._at = everyone["answers"], now
         return {
             "routes": _sorted(rows, self._by),
@@ -175,7 +183,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
         row["reader"] or "(no other node)",
         f"{row['rate_hz']:.1f}",
         "-" if row["credit"] is None else str(row["credit"]),
-        str(row["lag"]),
+        behind_text(row) or str(row["lag"]),
         dropped,
         f"{row['latency_ms'].get('p99', 0):.2f}" if row["latency_ms"] else "-",
     )

@@ -154,7 +154,8 @@ def grace(call: Call, period: Annotated[str | None, typer.Argument(help="15s to 
 
     Example: meshfold voter grace 12h
     """
-    from meshfold.mesh.runtime.grace import check_grace, duration_text
+    from meshfold.mesh.durations import duration_text
+    from meshfold.mesh.runtime.grace import check_grace
 
     seconds = None if period is None else parse_duration(period, "PERIOD")
     grace_ms = None if seconds is None else check_grace(seconds)

@@ -72,8 +72,11 @@ class Accounts:
         if (account := self._accounts.get((producer, incarnation))) is not None:
             account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
 
-    def rows(self, reader: str, now_ns: int) -> list[dict[str, Any]]:
-        """Return the rows for the query `flow`. Before the first event there is one, without a producer."""
+    def rows(self, reader: str, now_ns: int, behind_s: float) -> list[dict[str, Any]]:
+        """Return the rows for the query `flow`. Before the first event there is one, without a producer.
+
+        :param behind_s: the age of the oldest entry that waits in the store. The rows do not count the events there
+        """
         accounts = self._accounts or {(b"", b""): Account()}
         return [
             {
@@ -89,6 +92,7 @@ class Accounts:
                 "pending": one.pending,
                 "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
                 "unknown_tail": one.unknown_tail,
+                "behind_s": behind_s,
                 "rate_hz": self.rate.rate_hz(now_ns),
                 "latency_ms": self.rate.latency_ms(),
             }

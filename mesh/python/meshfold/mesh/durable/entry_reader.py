@@ -116,6 +116,8 @@ class EntryReader:
         self._arrived = asyncio.Event()
         self._silent = 0
         self._silent_max = SILENT_BEATS
+        #: when the last message taken was stored, if the server had more; otherwise 0
+        self._followed_ns = 0
         #: whether nothing was stored behind the last message taken
         self.caught_up = False
         #: the answer that created the present consumer
@@ -125,6 +127,15 @@ class EntryReader:
     def has_more(self) -> bool:
         """Whether something has arrived that `poll` has not taken."""
         return self._consumer is not None and bool(self._consumer.queue)
+
+    def behind_s(self) -> float:
+        """Return how long ago the next message was stored, or 0 if none is known to wait.
+
+        This compares the server's clock with ours. If the message has not arrived yet, the one before it counts.
+        """
+        queue = self._consumer.queue if self._consumer is not None else ()
+        stored_ns = next((item.time_ns for item in queue if isinstance(item, Delivery)), self._followed_ns)
+        return round(max(0.0, self._runtime.clock.now_ms() / 1e3 - stored_ns / 1e9), 1) if stored_ns else 0.0
 
     async def open(self) -> None:
         """Get a consumer if there is none. It tries until the broker and a voter answer.
@@ -178,9 +189,10 @@ class EntryReader:
         if isinstance(item, Delivery):
             consumer.size_bytes -= len(item.data)
             self._after, self.caught_up = item.anchor, not item.left
+            self._followed_ns = item.time_ns if item.left else 0
             return item
         if item is None:
-            self.caught_up = not consumer.queue
+            self.caught_up, self._followed_ns = not consumer.queue, 0
         else:
             await self._runtime.transport.publish(item, b"")
         return None

@@ -156,7 +156,9 @@ class DurableRead(Bridge):
 
     def flow(self, reader: str) -> list[dict[str, Any]]:
         """The accounting of the last incarnations, as far as this reader has come."""
-        rows = self._accounts.rows(reader, self._runtime.clock.mono_ns())
+        follower = self._follower if self._state != "closed" else None
+        behind_s = 0.0 if follower is None else follower.entries.behind_s()
+        rows = self._accounts.rows(reader, self._runtime.clock.mono_ns(), behind_s)
         return [row for row in rows if row["producer"] or self._state != "closed"]
 
     @property

@@ -38,6 +38,7 @@ class Failover:
         requester: Requester,
         responder: Responder,
         voters: VoterClient,
+        electorate: MeshElectorate,
         discovery: Discovery,
         durable: Callable[[], DurableRoutes],
     ) -> None:
@@ -45,6 +46,7 @@ class Failover:
         self._requester = requester
         self._responder = responder
         self._voters = voters
+        self._electorate = electorate
         self._discovery = discovery
         self._durable = durable
 
@@ -53,14 +55,14 @@ class Failover:
         """The declared work."""
         from meshfold.mesh.work.works import Works
 
-        return Works(self._runtime, self._durable(), self._voters)
+        return Works(self._runtime, self._durable(), self._voters, self._electorate)
 
     @cached_property
     def queues(self) -> Queues:
         """The declared queues."""
         from meshfold.mesh.queues.queues import Queues
 
-        electorate, find = MeshElectorate(self._voters), self._discovery.find
+        electorate, find = self._electorate, self._discovery.find
         return Queues(
             self._runtime, self._requester, self._responder, electorate, lambda tag: find(id=tag.hex())
         )

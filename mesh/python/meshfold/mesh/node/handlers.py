@@ -128,8 +128,9 @@ class NodeHandlers:
             "members": [asdict(one) for one in runtime.directory.members()],
             "groups": await control.groups() if control is not None else [],
             "campaigns": self._electorate.campaigns(),
-            "ended_leases": self._electorate.ended_leases(),
+            "leads": self._electorate.leads(),
             "problems": self._problems(),
+            "failures": sum(graph.failures()[0] for graph in self._failover.graphs()),
             "work": [row for row in self._failover.figures() if self._may_read(sender)(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
             "transport": dict(runtime.transport.counters()),
@@ -193,6 +194,7 @@ class NodeHandlers:
     async def flow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `flow`: the accounting of every route that this node reads and whose metadata the sender may read.
 
+        `local` has the readers inside this node that have dropped events, such as streams.
         With `values` it has the latest values as text, for routes that the sender may open. With `only`, a text of routes and
         spaces, it may leave out the others. With `totals` it has their sums instead of the rows, and the number of `shared` routes.
         """
@@ -213,12 +215,13 @@ class NodeHandlers:
         may_read = self._may_read(sender)
         for term in self._failover.terms():
             rows += [row for row in self._with_producers(term.flow()) if may_read(row["route"])]
+        local = [row for row in self._metrics.queue_rows() if row["dropped"] and may_read(row["route"])]
         if args.get("totals"):
             shared = sum(
                 self._may(sender, Action.META_READ, one.route.addr) for one in self._bridges.outgoing.values()
             )
-            return {"routes": [], "totals": totals_of(rows), "shared": shared}
-        return {"routes": rows, "unexplained": sum(abs(row["unexplained"]) for row in rows)}
+            return {"routes": [], "totals": totals_of(rows, local), "shared": shared}
+        return {"routes": rows, "local": local, "unexplained": sum(abs(row["unexplained"]) for row in rows)}
 
     def _with_producers(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         newest = {(row["route"], row["producer"]): row for row in rows}
@@ -227,7 +230,7 @@ class NodeHandlers:
         ]
 
     def _producer(self, row: dict[str, Any], *, newest: bool) -> dict[str, Any]:
-        """The name of a row's producer, and whether its incarnation has ended."""
+        """The name of a row's producer, and whether its incarnation has ended. One that is only `silent` may still run."""
         sender, directory = row.get("sender", row["producer"]), self._runtime.directory
         tag = bytes.fromhex(sender)
         if not sender or sender != row["producer"]:
@@ -238,7 +241,9 @@ class NodeHandlers:
             runs = newest
         else:
             runs = directory.alive(tag) and directory.incarnation(tag) == bytes.fromhex(row["incarnation"])
-        found = {"producer_name": directory.name_of(tag), "ended": not runs}
+        found: dict[str, Any] = {"producer_name": directory.name_of(tag), "ended": not runs}
+        if directory.silent(tag) and directory.incarnation(tag) == bytes.fromhex(row["incarnation"]):
+            found["silent"] = bool(row["unknown_tail"])
         # It was only silent.
         return found | {"unknown_tail": 0} if runs and "sender" in row else found
 

@@ -56,7 +56,7 @@ class MetricsSnapshot:
             "echo_age_s": None if echo_s is None else round(echo_s, 3),
             "members": list(self._member_rows()),
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
-            "queues": [row for row in self._queue_rows() if may_read(row["route"])],
+            "queues": [row for row in self.queue_rows() if may_read(row["route"])],
             "outboxes": [row for row in self._outboxes() if may_read(row["route"])],
             "work": [row for row in self._failover.figures() if may_read(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
@@ -105,7 +105,7 @@ class MetricsSnapshot:
                 into, "in", stalled_s=0.0, rate_hz=into.rate.rate_hz(now_ns), latency=into.rate.histogram()
             )
 
-    def _queue_rows(self) -> list[dict[str, Any]]:
+    def queue_rows(self) -> list[dict[str, Any]]:
         """Local edges, summed by route and kind, because a program may open and close any number of streams."""
         sums: dict[tuple[str, str], dict[str, Any]] = {}
         for edge in self._runtime.graph.flow.edges():
@@ -113,9 +113,12 @@ class MetricsSnapshot:
                 continue
             row = sums.setdefault(
                 (edge.route.text, edge.kind),
-                {"route": edge.route.text, "kind": edge.kind, "edges": 0, "depth": 0, "dropped": {}},
+                {"route": edge.route.text, "kind": edge.kind, "dropped": {}}
+                | dict.fromkeys(("edges", "offered", "delivered", "depth"), 0),
             )
             row["edges"] += 1
+            row["offered"] += edge.counters.offered
+            row["delivered"] += edge.counters.delivered
             row["depth"] += edge.counters.pending
             for reason, count in edge.counters.dropped.items():
                 row["dropped"][reason] = row["dropped"].get(reason, 0) + count

@@ -563,6 +563,9 @@ class Node:
         """The accounting of every route at every reader: `routes[]` with `offered = delivered + dropped + pending`, and
         `unexplained`, the number of events for which this does not hold.
 
+        For a reader of the store, `behind_s` is the age in seconds of the oldest entry that it has not read yet. `local[]` has the
+        readers inside the nodes that have dropped events, summed by route and `kind`, with the `depth` of their queues.
+
         :param values: add the latest value of each route that this node may open, as a short text in `latest`
         """
         return self._reply(self._audit_flow(values))
@@ -584,14 +587,17 @@ class Node:
     async def _audit_flow(self, values: bool) -> dict[str, Any]:
         everyone = await self._query("flow", None, 5.0, {"values": values})
         # The reader is the node that answered, whatever the row says.
-        rows = [
-            {**row, "reader": reader}
-            for reader, document in everyone["answers"].items()
-            for row in document["routes"]
-        ]
-        rows.sort(key=lambda row: (row["route"], row["reader"]))
+        answers = everyone["answers"]
+        rows, local = (
+            sorted(
+                (row | {"reader": reader} for reader in answers for row in answers[reader].get(name, ())),
+                key=lambda row: (row["route"], row["reader"]),
+            )
+            for name in ("routes", "local")
+        )
         return {
             "routes": rows,
+            "local": local,
             "unexplained": sum(abs(row["unexplained"]) for row in rows),
             "silent": everyone["silent"],
         }

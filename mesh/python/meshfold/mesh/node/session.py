@@ -27,6 +27,7 @@ from meshfold.mesh.node.contacts import Contacts
 from meshfold.mesh.node.credentials import Credentials
 from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
@@ -86,6 +87,7 @@ class Session:
         voters = self.voter_client = VoterClient(runtime, requester, responder, policy_sync.voter_list)
         clock_check = self.clock_check = ClockCheck(runtime, requester, responder)
         self._voter_watch = VoterWatch(runtime)
+        self._failure_log = FailureLog(runtime.name, runtime.graph)
 
         self.credentials = Credentials(runtime, responder, voters, policy_sync, self._take_part)
         voter = self.voter = VoterServices(
@@ -113,7 +115,9 @@ class Session:
         )
         self.write_client = WriteClient(runtime, requester, bridges.write_servers, discovery.seek_owner)
         self.electorate = MeshElectorate(voters)
-        self.failover = Failover(runtime, requester, responder, voters, discovery, lambda: self.durable)
+        self.failover = Failover(
+            runtime, requester, responder, voters, self.electorate, discovery, lambda: self.durable
+        )
         bridges.on_producer_ended = self.failover.producer_ended
         self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
         self.handlers = NodeHandlers(
@@ -195,6 +199,7 @@ class Session:
         if not runtime.quiet:
             self.clock_check.start()
             self._voter_watch.start()
+            self._failure_log.start()
             self._key_relay.start()
         await self._voter_role.start()
 
@@ -239,6 +244,7 @@ class Session:
         await self.bridges.close(runtime.problems)
         await self.clock_check.close()
         await self._voter_watch.close()
+        await self._failure_log.close()
         await self._key_relay.close()
         await self.credentials.close()
         await self._voter_role.stop()

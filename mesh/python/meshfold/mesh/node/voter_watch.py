@@ -10,7 +10,7 @@ import logging
 from typing import Final
 
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.mesh.runtime.grace import duration_text
+from meshfold.mesh.durations import duration_text
 from meshfold.mesh.runtime.policy_sync import POLICY_LATE_MS
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity

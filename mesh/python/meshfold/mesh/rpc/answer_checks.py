@@ -51,7 +51,8 @@ class _Machine(TypedDict, total=False):
     server: str
     work: list[_Task]
     campaigns: dict[str, float]
-    ended_leases: dict[str, int]
+    leads: list[str]
+    failures: int
 
 
 class _Status(_Machine):
@@ -94,6 +95,17 @@ class _FlowRow(TypedDict):
     unknown_tail: int
     rate_hz: float
     latency_ms: dict[str, float]
+    behind_s: NotRequired[Annotated[float, msgspec.Meta(ge=0, le=1e12)]]
+    silent: NotRequired[bool]
+
+
+class _LocalRow(TypedDict):
+    route: str
+    kind: str
+    offered: int
+    delivered: int
+    dropped: dict[str, int]
+    depth: int
 
 
 class _Traffic(TypedDict):
@@ -115,6 +127,7 @@ class _Summed(TypedDict, total=False):
 
 class _Flow(_Summed):
     routes: list[_FlowRow]
+    local: NotRequired[list[_LocalRow]]
 
 
 class _Event(TypedDict):
@@ -277,7 +290,7 @@ _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
 #: The lists of an answer whose rows are each about a route, with the field that names the route.
 _ROWS: Final[dict[str, tuple[tuple[str, str], ...]]] = {
     "catalog": (("routes", "address"),),
-    "flow": (("routes", "route"),),
+    "flow": (("routes", "route"), ("local", "route")),
     "vitals": (("bridges", "route"), ("queues", "route"), ("outboxes", "route")),
     "trace": (("spans", "route"),),
 }
@@ -328,7 +341,7 @@ def check_form(command: str, document: Any, sender: str) -> None:
 def _needed(command: str, name: str, row: Mapping[str, Any]) -> Iterable[Action]:
     if name == "outboxes":
         return _OWNING
-    if command == "flow":
+    if command == "flow" and name == "routes":
         # A partition reads an inbox that it owns.
         return (*_READING, *_OWNING) if "task" in row else _READING
     return _NEEDED.get(row.get("direction") or row.get("dir") or "", _ANY)

@@ -37,8 +37,6 @@ ASK_S: Final = 1.0
 OBSERVE_S: Final = 0.25
 #: A node counts as a candidate for this time after its next query was due.
 CANDIDATE_S: Final = 3.0
-#: The newest leases that a node remembers, to report those that have ended.
-LEASES_MAX: Final = 1024
 
 
 @dataclass(slots=True)
@@ -55,7 +53,7 @@ class MeshElectorate:
         self._voters = voters
         self._campaign_s = ASK_S
         self._campaigns: dict[str, _Campaign] = {}
-        #: by election and number of the token, the oldest first
+        #: by election and number of the token
         self._leases: dict[tuple[str, int], Holding] = {}
 
     def campaigns(self) -> dict[str, float]:
@@ -64,13 +62,17 @@ class MeshElectorate:
         self._campaigns = {name: one for name, one in self._campaigns.items() if one.ends_s > now_s}
         return {name: max(0.0, now_s - one.led_s) for name, one in self._campaigns.items()}
 
-    def ended_leases(self) -> dict[str, int]:
-        """The number of the last token of each election whose lease has ended at this node, but maybe not at the voters.
+    def leads(self) -> list[str]:
+        """The elections whose lease this node holds.
 
-        A new leader of the voters extends every lease that it finds in the log.
+        The voters may name it for longer, because a new leader of the voters extends every lease that it finds in the log.
         """
+        self._forget_ended()
+        return sorted({name for name, _ in self._leases})
+
+    def _forget_ended(self) -> None:
         now_ns = time.monotonic_ns()
-        return {name: number for (name, number), one in self._leases.items() if not one.valid(now_ns)}
+        self._leases = {token: one for token, one in self._leases.items() if one.valid(now_ns)}
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
         """Ask for the lease once."""
@@ -97,9 +99,8 @@ class MeshElectorate:
             return Busy(str(answer["leader"]), int(answer["retry_ms"]))
         timing = LeaseTiming(answer["lease_ms"], answer["keep_alive_ms"], answer["election_ms"])
         token = Token(name, int(answer["token"]), bytes.fromhex(str(answer["proof"])))
+        self._forget_ended()
         self._leases[name, token.number] = Holding(sent_ns=sent_ns, held_ns=timing.held_ns, now_ns=sent_ns)
-        if len(self._leases) > LEASES_MAX:
-            del self._leases[next(iter(self._leases))]
         return Granted(token, timing)
 
     async def keep_alive(self, token: Token, timeout_s: float) -> None:
@@ -114,8 +115,7 @@ class MeshElectorate:
     async def resign(self, token: Token) -> bool:
         """Give the lease back. Return whether it was still held."""
         self._campaigns.pop(token.election, None)
-        if (holding := self._leases.get((token.election, token.number))) is not None:
-            holding.give_up()
+        self._leases.pop((token.election, token.number), None)
         args = {"name": token.election, "token": token.number}
         return bool((await self._voters.ask_once("election_resign", args, ASK_S))["held"])
 

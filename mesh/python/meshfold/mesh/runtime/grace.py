@@ -13,7 +13,7 @@ from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import CLOCK_MS_MAX
 from meshfold.security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
-__all__ = ("SavedKeys", "check_grace", "duration_text")
+__all__ = ("SavedKeys", "check_grace")
 
 #: The time is saved so often in a grace period. After a crash the period ends that much earlier.
 SAVES: Final = 30
@@ -29,14 +29,6 @@ def check_grace(seconds: float) -> int:
             f"the grace period cannot be {seconds:g} s", fix="choose 15 s to 30 days", item="grace"
         )
     return int(seconds * 1000)
-
-
-def duration_text(ms: int) -> str:
-    """Format a duration for people, rounded down."""
-    for unit, size in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
-        if ms >= 2 * size:
-            return f"{ms // size} {unit}"
-    return f"{ms // 1000} s"
 
 
 class SavedKeys:

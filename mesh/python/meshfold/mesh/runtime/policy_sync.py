@@ -18,7 +18,8 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.runtime.grace import SavedKeys, duration_text
+from meshfold.mesh.durations import duration_text
+from meshfold.mesh.runtime.grace import SavedKeys
 from meshfold.mesh.runtime.pending_frames import PendingFrames
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.runtime.voter_list_sync import VoterListSync

@@ -122,7 +122,7 @@ class Term:
         return [
             row | task
             for one in self._accounts.values()
-            for row in one.rows(runtime.name, runtime.clock.mono_ns())
+            for row in one.rows(runtime.name, runtime.clock.mono_ns(), self._inputs.entries.behind_s())
         ]
 
     def _over(self) -> NotLeader:

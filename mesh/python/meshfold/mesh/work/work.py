@@ -67,6 +67,7 @@ class Work:
         runtime: Runtime,
         durable: DurableRoutes,
         voters: VoterClient,
+        electorate: MeshElectorate,
         specs: Sequence[TaskSpec],
         lease_s: float,
         options: ShareOptions,
@@ -87,7 +88,7 @@ class Work:
         self._wake, self._settled = asyncio.Event(), asyncio.Event()
         self._candidacies: dict[str, Candidacy] = {}
         for spec in specs:
-            candidate = Candidate(spec.name.election, MeshElectorate(voters), runtime.clock.physical, lease_s)
+            candidate = Candidate(spec.name.election, electorate, runtime.clock.physical, lease_s)
             copy = LocalCopy(runtime, self._log, durable.committer.store, spec.name.journal)
             self._candidacies[spec.name.task] = Candidacy(
                 runtime, self._log, spec, candidate, self._roster, self._outboxes, copy, self._wake.set

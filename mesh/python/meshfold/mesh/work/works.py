@@ -10,6 +10,7 @@ from typing import Any, Final
 from meshfold.core.errors import WiringError
 from meshfold.mesh.durable.options import ShareOptions
 from meshfold.mesh.durable.routes import DurableRoutes
+from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
@@ -37,10 +38,13 @@ COUNTERS: Final = (
 class Works:
     """Starts work, and closes it with the node."""
 
-    def __init__(self, runtime: Runtime, durable: DurableRoutes, voters: VoterClient) -> None:
+    def __init__(
+        self, runtime: Runtime, durable: DurableRoutes, voters: VoterClient, electorate: MeshElectorate
+    ) -> None:
         self._runtime = runtime
         self._durable = durable
         self._voters = voters
+        self._electorate = electorate
         self._lock = threading.Lock()
         self._works: dict[str, Work] = {}
 
@@ -55,7 +59,9 @@ class Works:
             self._works = {known: work for known, work in self._works.items() if work.state != "closed"}
             if name in self._works:
                 raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
-            self._works[name] = Work(self._runtime, self._durable, self._voters, specs, lease_s, options)
+            self._works[name] = Work(
+                self._runtime, self._durable, self._voters, self._electorate, specs, lease_s, options
+            )
             return self._works[name]
 
     def terms(self) -> list[Term]:

@@ -1,9 +1,11 @@
 // Turns the answers of the nodes into nodes, routes, and links between nodes.
 import { useMemo } from "./vendor/preact.js";
-import { sum } from "./format.js";
+import { count, duration, sum } from "./format.js";
 
 const digests = new WeakMap();
 const NOTHING = { routes: [] };
+/** A reader of the store that is fewer seconds behind counts as up to date. */
+const BEHIND_S_MIN = 2;
 
 function entry(map, key, make) {
   if (!map.has(key)) map.set(key, make());
@@ -15,6 +17,9 @@ function digest(reader, flow) {
   const readings = [...Map.groupBy(flow.routes, (row) => row.route)].map(([route, rows]) => {
     const dropped = new Map();
     for (const [reason, number] of rows.flatMap((row) => Object.entries(row.dropped))) dropped.set(reason, (dropped.get(reason) ?? 0) + number);
+    for (const { kind, dropped: own } of (flow.local ?? []).filter((row) => row.route === route)) {
+      for (const [reason, number] of Object.entries(own)) dropped.set(`${reason} (${kind})`, number);
+    }
     return {
       route,
       reader,
@@ -26,12 +31,19 @@ function digest(reader, flow) {
       lost: sum([...dropped.values()]),
       delivered: sum(rows, (row) => row.delivered),
       pending: sum(rows, (row) => row.pending),
+      behind: Math.max(...rows.map((row) => row.behind_s ?? 0)),
       unexplained: sum(rows, (row) => Math.abs(row.unexplained)),
     };
   });
   const sources = new Map();
   for (const { route, producers } of readings) producers.forEach((from) => entry(sources, from, () => new Set()).add(route));
   return { readings, sources };
+}
+
+/** What waits for some readers: a number of events, or how far the slowest reader of the store is behind. */
+export function backlog(readings) {
+  const behind = Math.max(0, ...readings.map((reading) => reading.behind));
+  return behind >= BEHIND_S_MIN ? `${duration(1000 * behind)} behind` : count(sum(readings, (reading) => reading.pending));
 }
 
 /** A route with the newest answer of each reader. That for the watched routes is usually newer than that for all. */

@@ -1,0 +1,47 @@
+"""Logs the exceptions of the observers and operators in a node's graph. The graph itself only counts them, and goes on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from meshfold.core import Graph
+from meshfold.core.concurrency.tasks import end_jobs
+
+__all__ = ("FailureLog",)
+
+CHECK_S: Final = 2.0
+
+_log = logging.getLogger("meshfold.mesh")
+
+
+class FailureLog:
+    """Logs the newest failure whenever their number has doubled, so that a function that always fails does not fill the log."""
+
+    def __init__(self, node: str, graph: Graph) -> None:
+        self._node = node
+        self._graph = graph
+        self._logged = 0
+        self._job: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Check every `CHECK_S` from now on."""
+        self._job = asyncio.get_running_loop().create_task(self._run())
+
+    async def close(self) -> None:
+        """Check a last time."""
+        if self._job is not None:
+            await end_jobs((self._job,))
+            self._check()
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_S)
+            self._check()
+
+    def _check(self) -> None:
+        count, last = self._graph.failures()
+        if last and count >= 2 * self._logged:
+            _log.warning("%s, failure %d: %s: %s", self._node, count, *last[-1])
+            self._logged = count

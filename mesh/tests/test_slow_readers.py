@@ -1,0 +1,57 @@
+"""The commands show readers that are too slow: how far one is behind in the store, and what one drops inside its node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from lying import command
+from meshfold.core import Schema, route
+from meshfold.mesh import Node
+from meshfold.mesh.cli.mesh_checks import backlog_check
+from meshfold.mesh.local import LocalMesh
+from storing import COUNTS, store
+from waiting import WAIT_S, until
+
+LEVEL = route("edge", "tank", "level", schema=Schema.int())
+pytestmark = pytest.mark.slow
+
+
+async def flow_of(node: Node) -> dict[str, Any]:
+    return await node.query("flow", node=node.name)
+
+
+async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.flow_totals.BEHIND_S_MIN", 0.1)
+    monkeypatch.setattr("meshfold.mesh.cli.mesh_checks.BACKLOG_S_MAX", 0.1)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        for number in range(10):
+            await store(edge, shared, [number])
+        stream = hub.graph.stream(COUNTS, capacity=2, overflow="block")
+        reader = await hub.read(COUNTS, since="first").ready(WAIT_S)
+        await until(
+            lambda: reader.counters["held"] and hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"]
+        )
+        for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text)):
+            assert " s behind" in (await command(mesh, *words)).out, words
+        assert f"hub reads {COUNTS.text} " in str(backlog_check({"hub": await flow_of(hub)}))
+        assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
+        assert [row["behind_s"] for row in (await flow_of(hub))["routes"]] == [0]
+
+
+async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        stream = hub.graph.stream(LEVEL, capacity=3)
+        await edge.share(LEVEL).ready(WAIT_S)
+        await hub.read(LEVEL).ready(WAIT_S)
+        edge.graph.publish_many(LEVEL, range(10))
+        await until(lambda: stream.counters.offered == 10)
+        audit = (await command(mesh, "audit", "flow")).out
+        assert (
+            "offered 10 = delivered 0 + dropped 7 (overflow_oldest 7) + pending 3  at a local stream" in audit
+        )
+        assert "overflow_oldest (stream) 7" in (await command(mesh, "top")).out
+        assert "7 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
