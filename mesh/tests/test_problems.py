@@ -213,6 +213,6 @@ async def test_an_operator_that_raises_is_logged_and_doctor_warns(
         hub.graph.publish_many(level, [1.0, 2.0])
         await until(lambda: "hub, failure 2: " in caplog.text)
         hub.graph.publish(level, 3.0)
-        (warning,) = failure_checks((await hub.query("status"))["answers"])
+        (warning,) = failure_checks({"hub": await hub.query("status", node="hub")})
         assert "3 at hub" in warning["detail"]
     assert caplog.text.count("ZeroDivisionError") == 1

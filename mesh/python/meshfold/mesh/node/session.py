@@ -120,22 +120,27 @@ class Session:
         )
         bridges.on_producer_ended = self.failover.producer_ended
         self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
-        self.handlers = NodeHandlers(
+        self.handlers = self._answer_queries()
+        self._payloads = self._payload_client()
+
+    def _answer_queries(self) -> NodeHandlers:
+        runtime, responder, bridges = self.runtime, self.responder, self.bridges
+        handlers = NodeHandlers(
             runtime,
-            requester,
+            self.requester,
             responder,
             bridges,
-            receiver,
-            discovery,
-            clock_check,
-            voter,
+            self.heartbeat_receiver,
+            self.discovery,
+            self.clock_check,
+            self.voter,
             self.metrics,
             self.failover,
             self.electorate,
         )
         answer_graph_queries(runtime, responder, self.failover.graph)
-        PayloadServer(runtime, responder, policy_sync, bridges.shared, self.bridge_factory.in_grace)
-        self._payloads = self._payload_client()
+        PayloadServer(runtime, responder, self.policy_sync, bridges.shared, self.bridge_factory.in_grace)
+        return handlers
 
     def _payload_client(self) -> PayloadClient:
         return PayloadClient(

@@ -1,1 +1,3 @@
 """`meshfold up`: a whole mesh on this machine, as a demonstration."""
+
+__all__ = ()
