@@ -52,6 +52,26 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
     assert read_audit(lines, bytes.fromhex(found["node_pub"])).broken == ""
 
 
+async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) -> None:
+    state = route("panel", "line", "state", schema=Schema.int())
+    async with (
+        mesh.node("hub"),
+        mesh.node("edge") as edge,
+        mesh.node("panel") as panel,
+        mesh.node("viewer") as viewer,
+    ):
+        await edge.share(FLOW).ready(WAIT_S)
+        await panel.share(state).ready(WAIT_S)
+        # The panel has two contacts, and only one of them owns the route that it reads.
+        for node, read in ((panel, FLOW), (viewer, state)):
+            await node.read(read).ready(WAIT_S)
+        why = await panel.query("explain", node="panel", route=FLOW.text, action="OWN")
+        assert why["decision"] == "denied"
+        found = await panel.query("audit", node="panel", count=500)
+    entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
+    assert [entry for entry in entries if entry["action"] == "OWN" and not entry["allowed"]] == []
+
+
 async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         pass

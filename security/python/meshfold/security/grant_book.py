@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -190,19 +190,30 @@ class GrantBook:
 
         :param principal: the tag of the node
         """
+        decision = self.probe(principal, action, address)
+        if self._decided is not None and not decision.allowed:
+            self._decided(principal, action, address, decision)
+        return decision
+
+    def probe(self, principal: bytes, action: Action, address: Address) -> Decision:
+        """Like `decide`, for an action that the node has not attempted. A denial is not reported as a refusal."""
         key = principal, action._value_, address.text
         hit = self._decisions.get(key)
         if hit is not None and self._wall_ns() < hit[1]:
-            if self._decided is not None and not hit[0].allowed:
-                self._decided(principal, action, address, hit[0])
             return hit[0]
         found = self._decide(principal, action, address)
-        if self._decided is not None:
+        if self._decided is not None and found[0].allowed:
             self._decided(principal, action, address, found[0])
         if len(self._decisions) >= DECISIONS_MAX:
             self._decisions.clear()
         self._decisions[key] = found
         return found[0]
+
+    def allows_any(self, principal: bytes, actions: Collection[Action], address: Address) -> bool:
+        """Return whether a node may perform one of the actions. Only if it may perform none are they reported as refused."""
+        return any(self.probe(principal, action, address).allowed for action in actions) or any(
+            self.decide(principal, action, address).allowed for action in actions
+        )
 
     def _decide(self, principal: bytes, action: Action, address: Address) -> tuple[Decision, int]:
         """Return a decision, and until when it can be cached, in ns since 1970."""

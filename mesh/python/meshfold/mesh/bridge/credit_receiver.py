@@ -161,7 +161,7 @@ class CreditReceiver:
 
     def _may_read(self, tag: bytes) -> bool:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN)
-        return any(self._runtime.book.decide(tag, action, self._address).allowed for action in actions)
+        return self._runtime.book.allows_any(tag, actions, self._address)
 
     def _on_message(self, message: Message) -> None:
         runtime = self._runtime

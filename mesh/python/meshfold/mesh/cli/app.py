@@ -214,7 +214,7 @@ def _flow_lines(found: dict[str, Any]) -> list[str]:
     lives = Counter((row["route"], row["reader"]) for row in found["routes"])
     out = [
         _equation(row, row["pending"])
-        + (f"  unknown tail up to {row['unknown_tail']}" if row["unknown_tail"] else "")
+        + (f"  unknown tail (up to {row['unknown_tail']}, or more if cut off)" if row["unknown_tail"] else "")
         + ("" if row["incarnation"] else "  has heard no producer")
         + (f"  in task {row['task']}" if "task" in row else "")
         + (_life(row) if row["incarnation"] and lives[row["route"], row["reader"]] > 1 else "")

@@ -39,7 +39,10 @@ def run_on_mesh(
     with contextlib.ExitStack() as held:
         if publishing and found.member:
             # Two processes with the same identity would be reported as a cloned node.
-            held.enter_context(FolderLock(found.state_dir, "process that publishes with this identity"))
+            fix = "let a further node join with `meshfold invite` and `meshfold join`, and pass its context.json as --context"
+            held.enter_context(
+                FolderLock(found.state_dir, "process that publishes with this identity", fix=fix)
+            )
         return asyncio.run(_run(found, work, quiet=not publishing, needs_keys=needs_keys))
 
 

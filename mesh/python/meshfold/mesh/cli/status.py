@@ -43,6 +43,7 @@ async def _status(node: Any) -> dict[str, Any]:
             | {"server": found.get("server", "")}
             for found in answers.values()
         ],
+        "servers": len(node.session.runtime.context.url.split(",")),
         "groups": groups,
         "problems": sorted(problems_of(answers, voters) | set(wrong)),
         "silent": list(everyone.silent),
@@ -63,7 +64,7 @@ def _on_screen(document: dict[str, Any]) -> list[str]:
 
 
 def _lines(document: dict[str, Any]) -> list[str]:
-    clustered = len({node.get("server") for node in document["nodes"]}) > 1
+    clustered = document.get("servers", 1) > 1 or len({node.get("server") for node in document["nodes"]}) > 1
     width = max([12, *(len(node["name"]) for node in document["nodes"])])
     return [
         f"mesh {document['mesh']}",

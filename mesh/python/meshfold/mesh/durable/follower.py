@@ -171,7 +171,7 @@ class Follower:
         allowed = (
             action
             for action in (Action.PAYLOAD_OPEN, Action.OWN)
-            if runtime.book.decide(runtime.identity.tag, action, route.addr).allowed
+            if runtime.book.probe(runtime.identity.tag, action, route.addr).allowed
         )
         return next(allowed, Action.META_READ)
 

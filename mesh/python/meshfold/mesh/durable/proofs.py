@@ -100,7 +100,7 @@ class Proofs:
     def _owns(self, address: Address, tag: bytes) -> bool:
         if tag not in self._writers and (known := self._runtime.directory.lookup(tag)) is not None:
             self._writers[tag] = known
-        return tag in self._writers and self._runtime.book.decide(tag, Action.OWN, address).allowed
+        return tag in self._writers and self._runtime.book.probe(tag, Action.OWN, address).allowed
 
     async def _checkpoint(
         self, address: Address, tag: bytes, entry: Delivery, *, unless_owner: bool

@@ -160,7 +160,7 @@ class BridgeFactory:
         self._bridges.stored.pop(route.address, None)
         runtime.require(Action.META_READ, route)
         self._policy_sync.require_fresh()
-        may_open = runtime.book.decide(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
+        may_open = runtime.book.probe(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
         form: Literal["d", "m"] = "d" if may_open else "m"
         bridge = IncomingBridge(
             runtime, route, form=form, policy_sync=self._policy_sync, retained=self._retained

@@ -112,7 +112,7 @@ class Contacts:
             if tag in voters:
                 continue
             shared = sorted({places[one.address] for one in their_uses if one.address in places})
-            used = [text for text, address in uses if runtime.book.decide(tag, Action.OWN, address).allowed]
+            used = [text for text, address in uses if runtime.book.probe(tag, Action.OWN, address).allowed]
             if shared or used:
                 groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
             elif not runtime.is_voter:

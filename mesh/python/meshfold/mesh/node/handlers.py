@@ -349,7 +349,7 @@ class NodeHandlers:
         identity = self._runtime.directory.by_name(name, book.policy.revoked)
         if identity is None:
             raise WiringError(f"no member named {name!r}", fix="`meshfold status` lists them", item=name)
-        decision = book.decide(identity.tag, action, address)
+        decision = book.probe(identity.tag, action, address)
         return {
             "decision": "allowed" if decision.allowed else "denied",
             "because": decision.because,

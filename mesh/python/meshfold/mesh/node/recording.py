@@ -102,7 +102,7 @@ class Replayed(list[Event[Any]]):
 async def begin_recording(runtime: Runtime, route: Route[Any], path: Path) -> Recording:
     """Record a route from now on. See `Node.record`."""
     runtime.book.require(runtime.identity.tag, Action.META_READ, route.addr)
-    whole = runtime.book.decide(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
+    whole = runtime.book.probe(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
     with as_config_error("write the recording"):
         file = path.open("xb")
     address = route.address.encode()

@@ -52,7 +52,7 @@ def span_attributes(runtime: Runtime, bridges: Bridges) -> SpanAttributes:
         if identity is None or address is None:
             return {}
         found: dict[str, Value] = {"meshfold.principal": identity.name}
-        decision = runtime.book.decide(producer, Action.OWN, address)
+        decision = runtime.book.probe(producer, Action.OWN, address)
         if decision.grant:
             found["meshfold.grant.id"] = decision.grant.hex()
         return found

@@ -6,7 +6,7 @@ allow. `Requester.ask` checks every answer.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
@@ -338,7 +338,7 @@ def check_form(command: str, document: Any, sender: str) -> None:
         _check_depth(document, sender)
 
 
-def _needed(command: str, name: str, row: Mapping[str, Any]) -> Iterable[Action]:
+def _needed(command: str, name: str, row: Mapping[str, Any]) -> Collection[Action]:
     if name == "outboxes":
         return _OWNING
     if command == "flow" and name == "routes":
@@ -347,13 +347,13 @@ def _needed(command: str, name: str, row: Mapping[str, Any]) -> Iterable[Action]
     return _NEEDED.get(row.get("direction") or row.get("dir") or "", _ANY)
 
 
-def _has_grant(book: GrantBook, sender: Identity, route: str, needed: Iterable[Action]) -> bool:
+def _has_grant(book: GrantBook, sender: Identity, route: str, needed: Collection[Action]) -> bool:
     """Whether the sender has a grant with one of the actions."""
     try:
         address = _address(route)
     except WiringError:
         return False
-    return any(book.decide(sender.tag, action, address).allowed for action in needed)
+    return book.allows_any(sender.tag, needed, address)
 
 
 def _check_sender(command: str, document: Mapping[str, Any], sender: Identity) -> None:

@@ -173,7 +173,7 @@ class WriteClient:
             owner
             for tag in directory.owners(r.address)
             if (owner := directory.lookup(tag)) is not None and node in (None, owner.name)
-            if book.decide(tag, Action.OWN, r.addr).allowed
+            if book.probe(tag, Action.OWN, r.addr).allowed
         ]
 
     async def close(self) -> None:

@@ -75,5 +75,5 @@ def require_work(book: GrantBook, member: Identity, work: str, *actions: Action)
     :raises GrantDenied: if it does not; the message names the first action
     """
     address = _address(work, "main", "state")
-    if not any(book.decide(member.tag, action, address).allowed for action in actions):
+    if not book.allows_any(member.tag, actions, address):
         raise missing_grant(member, actions[0], work_pattern(work), f"take part in {work}")
