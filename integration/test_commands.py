@@ -17,6 +17,8 @@ import typer
 from machines import Machine, wait_for
 from meshfold.mesh.cli.app import app
 
+pytestmark = pytest.mark.slow
+
 
 def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Return every command with its full name."""

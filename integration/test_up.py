@@ -50,6 +50,7 @@ def test_up_delivers_sealed_routes_and_refuses_the_outsider(up: Callable[..., An
     assert process.leftovers() == []
 
 
+@pytest.mark.slow
 def test_up_posts_the_traces_of_every_node_to_the_receiver_it_is_given(up: Callable[..., Any]) -> None:
     with OtlpSink() as sink:
         process = up("--for", "3s", "--otlp", sink.url)
@@ -64,6 +65,7 @@ def test_up_posts_the_traces_of_every_node_to_the_receiver_it_is_given(up: Calla
     assert sent[arrived.parent].trace == arrived.trace
 
 
+@pytest.mark.slow
 def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     process = up()
     until(lambda: ready(process), "a running mesh")
@@ -106,6 +108,7 @@ def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until:
     assert "has ended" in said
 
 
+@pytest.mark.slow
 def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
     process = up("--nodes", "4", "--for", "6s")
     code, document = process.finish()
@@ -190,6 +193,7 @@ def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(
     assert code == 0, process.errors()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["edge", "hub", "nats-server"])
 def test_a_killed_child_is_named_restarted_and_leaves_nothing(
     up: Callable[..., Any], until: Callable[..., Any], victim: str
@@ -231,6 +235,7 @@ def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     assert process.leftovers() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("children", [0, 1, 2, 3])
 def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     up: Callable[..., Any], until: Callable[..., Any], children: int
