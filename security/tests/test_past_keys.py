@@ -144,8 +144,17 @@ def test_what_is_taken_back_is_gone_with_the_next_packet() -> None:
     party.fetch_keys()
     assert past.opened(party) == [ROUNDS]
     again = past.reader(replaying(0, ROUNDS))
+    assert len(past.opened(again)) == ROUNDS + 1
     again.keyring.forget_past()
     assert past.opened(again) == [ROUNDS]
+
+
+def test_the_key_of_recorded_frames_is_derived_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    past = Past()
+    party = past.reader(replaying(0, ROUNDS))
+    opened = past.opened(party)
+    monkeypatch.delattr("meshfold.security.keyring.derive")
+    assert past.opened(party) == opened
 
 
 def test_a_recorded_frame_is_still_checked() -> None:

@@ -48,6 +48,8 @@ class Keyring(Guarded):
         #: keys of earlier epochs, for recorded frames only; live frames are never opened with them
         self._past: dict[Slot, bytes] = {}
         self._cache: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
+        #: for recorded frames; it is separate, because it has keys of earlier epochs too
+        self._recorded: dict[tuple[str, str, Vector], tuple[bytes, bytes]] = {}
         self._members: _Members = []
         self._epochs = Epochs()
         self.suite = 1
@@ -88,7 +90,11 @@ class Keyring(Guarded):
             forgotten = vector < line[-1][1] and vector not in ends_ms
             if forgotten or ends_ms.get(vector, now_ms) + 2 * OVERLAP_MS < now_ms:
                 del self._slots[slot]
+        self._clear_caches()
+
+    def _clear_caches(self) -> None:
         self._cache.clear()
+        self._recorded.clear()
 
     def install(self, packet: bytes, voters: Mapping[bytes, Identity]) -> int:
         """Open a key packet, install its keys and return their number.
@@ -130,7 +136,7 @@ class Keyring(Guarded):
         self._slots.update(slots)
         # A packet contains every earlier key that the node may have. Keys that are missing from it were withdrawn.
         self._past = past
-        self._cache.clear()
+        self._clear_caches()
         return len(everything)
 
     def _check(self, slots: dict[Slot, bytes]) -> None:
@@ -196,13 +202,19 @@ class Keyring(Guarded):
         :raises KeyMissing: if the key cannot be derived from any key that this node holds
         """
         self.check_fork()
+        if (cached := self._recorded.get((key_class, address.text, vector))) is not None:
+            return cached
         tokens = address.tokens
         for depth in range(DEPTH, -1, -1):
             slot = key_class, tokens[:depth], vector[: depth + 1]
             key = self._past.get(slot) or self._slots.get(slot)
             if key is not None and (vector[0] != OUTSIDE or depth == DEPTH):
                 key = derive(key, key_class, tokens[:depth], tokens, vector)
-                return key, commitment(key_class, tokens, vector, key)
+                found = key, commitment(key_class, tokens, vector, key)
+                if len(self._recorded) >= CACHE_MAX:
+                    self._recorded.clear()
+                self._recorded[key_class, address.text, vector] = found
+                return found
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}",
             fix="a grant with REPLAY_READ includes the keys of the policy epochs that it names",
@@ -214,6 +226,7 @@ class Keyring(Guarded):
     def forget_past(self) -> None:
         """Erase the keys of earlier epochs, because the grant that included them is no longer valid."""
         self._past.clear()
+        self._recorded.clear()
 
     def _entitled(self, key_class: str, tokens: tuple[str, ...]) -> bool:
         """Return whether this node has a key, of any epoch, from which keys of the route can be derived."""
@@ -226,7 +239,7 @@ class Keyring(Guarded):
             del self._slots[slot]
         for slot in [slot for slot in self._past if slot[1:] == (tokens, vector)]:
             del self._past[slot]
-        self._cache.clear()
+        self._clear_caches()
         self.revision += 1
         return len(gone)
 
@@ -275,7 +288,7 @@ class Keyring(Guarded):
         self.revision += 1
         self._slots.clear()
         self._past.clear()
-        self._cache.clear()
+        self._clear_caches()
         self._members.clear()
 
     def __repr__(self) -> str:

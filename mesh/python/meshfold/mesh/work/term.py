@@ -29,6 +29,8 @@ __all__ = ("Term",)
 QUIET_COMMIT_S: Final = 1.0
 #: Bytes of inputs after which reading waits for a commit.
 READ_BYTES: Final = 256 * 1024
+#: Seconds of reading after which other tasks get a turn, such as the one that renews the lease.
+TURN_S: Final = 0.005
 #: Seconds between two checks of the store and the keys.
 CHECK_S: Final = 5.0
 #: An inbox is trimmed after so many bytes.
@@ -135,6 +137,7 @@ class Term:
         self._wake.set()
 
     async def _read_all(self) -> None:
+        loop, turn_ends = self._runtime.loop, 0.0
         while True:
             while self._read_bytes >= READ_BYTES or not self.task.has_room():
                 self._room.clear()
@@ -145,8 +148,9 @@ class Term:
             self._read_seq = batch.seq
             self._read_bytes += len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
             self._commit_in(0.0 if self._read_bytes >= READ_BYTES else QUIET_COMMIT_S)
-            # A long backlog must not keep the lease from being renewed.
-            await asyncio.sleep(0)
+            if loop.time() >= turn_ends and self._inputs.entries.has_more:
+                await asyncio.sleep(0)
+                turn_ends = loop.time() + TURN_S
 
     def _events(self, batch: StoredBatch) -> list[Event[Any]]:
         route, counters = batch.route, self._graph.counters
