@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from lying import command
 from meshfold.core import Schema, route
-from meshfold.core.errors import ConfigError, GrantDenied
+from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
 from meshfold.core.model.registry import Action
 from meshfold.mesh.cli import app as cli
 from meshfold.mesh.enrolment import attenuate_from
@@ -70,6 +70,21 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
         found = await panel.query("audit", node="panel", count=500)
     entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
     assert [entry for entry in entries if entry["action"] == "OWN" and not entry["allowed"]] == []
+
+
+async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> None:
+    async def busy(*_: object) -> dict[str, Any]:
+        raise NoQuorum("no majority")
+
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        hub.session.responder.answers("busy", busy)
+        for name, error in (("busy", NoQuorum), ("unknown", ConfigError)):
+            with pytest.raises(error):
+                await edge.query(name, node="hub")
+        found = await hub.query("audit", node="hub", count=500)
+    entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
+    logged = {entry["action"]: (entry["allowed"], entry["because"]) for entry in entries}
+    assert logged["ask busy"] == (True, "it failed: no majority") and not logged["ask ?"][0]
 
 
 async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) -> None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 from lying import command
-from meshfold.core import Schema, route
+from meshfold.core import Schema, route, sum_
 from meshfold.mesh import Node
 from meshfold.mesh.cli.mesh_checks import backlog_check
 from meshfold.mesh.local import LocalMesh
-from storing import COUNTS, store
+from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
+from working import collect, worker
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 pytestmark = pytest.mark.slow
@@ -54,4 +56,38 @@ async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: Lo
             "offered 10 = delivered 0 + dropped 7 (overflow_oldest 7) + pending 3  at a local stream" in audit
         )
         assert "overflow_oldest (stream) 7" in (await command(mesh, "top")).out
-        assert "7 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
+        assert "3 waiting, 7 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
+
+
+async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh: LocalMesh) -> None:
+    sums = route("line", "out", "sums", schema=Schema.float())
+    async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
+        edge.share(LEVEL, contract="at_least_once")
+        work = a.singleton("sums")(
+            lambda graph: graph.pipe(LEVEL).window(width=10, aggregate=sum_()).into(sums)
+        )
+        await work.ready(WAIT_S)
+        results = collect(edge, sums)
+        for time in (1, 25, 2, 45):
+            edge.graph.publish(LEVEL, 1, time=time)
+        await until(lambda: len(results) == 2)
+        audit = (await command(mesh, "audit", "flow")).out
+        assert "dropped 1 (late 1) + pending 0  at a local window  in task sums/main" in audit
+        assert "late (window) 1" in (await command(mesh, "top")).out
+        assert "0 waiting, 1 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
+
+
+async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_lost(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        stream = hub.graph.stream(LEVEL)
+        hub.graph.pipe(LEVEL).distinct().into(route("hub", "tank", "changes", schema=Schema.int()))
+        await edge.share(LEVEL).ready(WAIT_S)
+        await hub.read(LEVEL).ready(WAIT_S)
+        edge.graph.publish_many(LEVEL, [1] * 500)
+        await until(lambda: stream.counters.offered == 500)
+        assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
+        assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500
+        await eventually(lambda: hub.session.bridges.readers()[0].flow("hub")[0]["rate_hz"] < 500)
+        assert f"500 events of {LEVEL.text} wait in a stream of hub" in str(
+            backlog_check({"hub": await flow_of(hub)})
+        )

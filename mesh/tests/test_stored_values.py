@@ -82,7 +82,7 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
             await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
             monkeypatch.setattr(routes, "SEARCH_BYTES_MAX", -1)
-            (event,) = await routes._latest_events(operator, COUNTS.text)
+            (event,) = await routes._latest_events(operator, await routes._find(operator, COUNTS.text))
             assert event["value"] == 7 and event["time"] < stopped_ns
 
 

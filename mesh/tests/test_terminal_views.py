@@ -18,6 +18,7 @@ ROW = {
     "rate_hz": 12345.6,
     "delivered": 987654321,
     "dropped": {"link_loss": 600, "overflow_oldest": 68},
+    "unknown_tail": 0,
     "pending": 4242,
     "lag": 4242,
     "credit": 77,

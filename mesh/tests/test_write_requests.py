@@ -380,7 +380,7 @@ def test_the_command_asks_the_owner_and_prints_what_became_of_it(
         return int(ended.value.code or 0), capsys.readouterr().out
 
     with mesh.node("hub"), mesh.node("edge") as edge:
-        edge.graph.writes.bind(LAMP).device(lambda value: value)
+        device = edge.graph.writes.bind(LAMP).device(lambda value: value)
         edge.share(LAMP.request).ready(WAIT_S).result()
         asked = ("route", "publish", LAMP.request.address, "0.5", "--json")
         assert meshfold(*asked)[0] == 3
@@ -396,3 +396,6 @@ def test_the_command_asks_the_owner_and_prints_what_became_of_it(
             "events": [request.id],
             "writes": [row],
         }
+        device.close()
+        code, out = meshfold(*asked)
+        assert (code, json.loads(out)["writes"][0]["state"]) == (1, "taken")

@@ -12,6 +12,8 @@ __all__ = ("behind_text", "reader_of", "totals_of")
 
 #: A reader of the store that is fewer seconds behind counts as up to date.
 BEHIND_S_MIN: Final = 2.0
+#: Reasons for which a reader skips events on purpose. Such events do not count as lost.
+SKIPPED: Final = ("coalesced", "sampled")
 
 
 def reader_of(node: str, row: Mapping[str, Any]) -> str:
@@ -28,7 +30,7 @@ def behind_text(row: Mapping[str, Any]) -> str:
 def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
     """Add up the rows of a `flow` answer. A reader measures the rate of a whole route, so its running producers get equal shares.
 
-    :param local: the answer's rows of readers inside the node. What they have dropped counts as lost
+    :param local: the answer's rows of readers inside the node. Their queues and losses are added
     """
     rates: dict[str, float] = {}
     running: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -46,9 +48,10 @@ def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, An
     return {
         "routes": len(rates),
         "rate_hz": sum(rates.values()),
-        "pending": sum(row["pending"] for row in rows),
+        "pending": sum(row["pending"] for row in rows) + sum(row.get("waiting", 0) for row in local),
         "behind_s": max((row.get("behind_s", 0.0) for row in rows), default=0.0),
-        "lost": sum(sum(row["dropped"].values()) for row in (*rows, *local)),
+        "lost": sum(n for row in (*rows, *local) for why, n in row["dropped"].items() if why not in SKIPPED),
+        "unknown_tail": sum(row.get("unknown_tail", 0) for row in rows),
         "unexplained": sum(abs(row["unexplained"]) for row in rows),
         "producers": producers,
     }

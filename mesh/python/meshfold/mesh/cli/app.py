@@ -199,7 +199,7 @@ def why(
 def flow(call: Call) -> None:
     """The accounting equation of every route at every reader, a line for each life of its producer.
 
-    A reader inside a node, such as a stream, has a line if it has dropped events.
+    A reader inside a node, such as a stream, has a line if it has dropped events, or events wait for it.
     Exit code 1 if something is unexplained or a node did not answer.
 
     Example: meshfold audit flow
@@ -216,14 +216,14 @@ def _flow_lines(found: dict[str, Any]) -> list[str]:
         _equation(row, row["pending"])
         + (f"  unknown tail (up to {row['unknown_tail']}, or more if cut off)" if row["unknown_tail"] else "")
         + ("" if row["incarnation"] else "  has heard no producer")
-        + (f"  in task {row['task']}" if "task" in row else "")
+        + _task(row)
         + (_life(row) if row["incarnation"] and lives[row["route"], row["reader"]] > 1 else "")
         + (f"  reads the store {behind_text(row)}" if behind_text(row) else "")
         for row in found["routes"]
     ]
     return [
         *out,
-        *(f"{_equation(row, row['depth'])}  at a local {row['kind']}" for row in found["local"]),
+        *(f"{_equation(row, row['depth'])}  at a local {row['kind']}{_task(row)}" for row in found["local"]),
         f"{found['unexplained']} unexplained" + (" at the nodes that answered" if found["silent"] else ""),
         *unanswered(found["silent"]),
     ]
@@ -234,6 +234,10 @@ def _equation(row: dict[str, Any], pending: int) -> str:
         f"{row['route']:<28} {row['reader']:<8} offered {row['offered']} = delivered {row['delivered']}"
         f" + dropped {_dropped(row['dropped'])} + pending {pending}"
     )
+
+
+def _task(row: dict[str, Any]) -> str:
+    return f"  in task {row['task']}" if "task" in row else ""
 
 
 def _life(row: dict[str, Any]) -> str:

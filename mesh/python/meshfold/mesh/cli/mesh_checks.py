@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,6 +35,7 @@ __all__ = (
     "plaintext_check",
     "server_check",
     "store_check",
+    "task_checks",
     "voters_check",
     "work_checks",
 )
@@ -42,6 +44,8 @@ __all__ = (
 PAYLOAD_BYTES_MIN: Final = 1_048_576
 #: A reader is behind if its waiting events would take longer than this at its rate.
 BACKLOG_S_MAX: Final = 10
+#: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
+WAITING_MAX: Final = 10
 #: An event loop that is later than this endangers leases.
 DELAY_MS_MAX: Final = 500
 LISTED_MAX: Final = 5
@@ -202,7 +206,9 @@ def issuer_check(authority_dir: Path | None, now_ms: int) -> dict[str, Any] | No
         return None
     from meshfold.mesh.enrolment import AuthorityFolder
 
-    fix = f"meshfold renew --dir {authority_dir.parent}"
+    fix = (
+        f"meshfold renew --dir {authority_dir.parent}, with the --key-file or the passphrase of the root key"
+    )
     try:
         authority = AuthorityFolder.open(authority_dir)
     except MeshfoldError as error:
@@ -220,7 +226,7 @@ def voters_check(found: MeshState) -> dict[str, Any]:
         "voters",
         not wrong,
         "; ".join(wrong) or f"{control['leader']} leads {', '.join(voters)} in term {control['term']}",
-        "start the voters that are away; if one is lost for good: meshfold voter replace OLD NEW",
+        "start the voters that are away; if one is lost for good: meshfold voter replace OLD NEW --key-file FILE",
     )
 
 
@@ -238,7 +244,14 @@ def backlog_check(flows: Mapping[str, Any]) -> dict[str, Any]:
         for row in answer["routes"]
         if row.get("behind_s", 0.0) > BACKLOG_S_MAX
     )
-    fix = "`meshfold top --sort lag` shows all. A reader that is behind or has credit 0 is too slow; otherwise look at the producer"
+    for name, answer in flows.items():
+        rates = {row["route"]: row["rate_hz"] for row in answer["routes"]}
+        behind += [
+            f"{row['waiting']} events of {row['route']} wait in a {row['kind']} of {name}"
+            for row in answer.get("local", ())
+            if row.get("waiting", 0) > max(WAITING_MAX, rates.get(row["route"], 0))
+        ]
+    fix = "`meshfold audit flow` shows all. A reader that is behind, has a queue, or has credit 0 in `meshfold top` is too slow; otherwise look at the producer"
     return check(
         "backlog", True, "; ".join(behind[:LISTED_MAX]) or "no reader reports one", fix, warn=bool(behind)
     )
@@ -262,6 +275,24 @@ def failure_checks(statuses: Mapping[str, Any]) -> list[dict[str, Any]]:
     failed = [f"{one['failures']} at {name}" for name, one in statuses.items() if one.get("failures")]
     detail = f"exceptions in observers or operators since the start: {', '.join(failed[:LISTED_MAX])}"
     return [check("failures", True, detail, "read the log of the node", warn=True)] if failed else []
+
+
+def task_checks(statuses: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Warn of tasks that have lost something. Their counters outlast a takeover. If there are none, there is no such check."""
+    lost = [
+        f"{row['work']}/{row['task']}: {count} {what}"
+        for status in statuses.values()
+        for row in status.get("work", ())
+        for counts in [Counter(row["counters"])]
+        for count, what in (
+            (counts["failed"], "exceptions"),
+            (counts["missed"] - counts["recovered"], "events missed in the store"),
+            (counts["lost_commits"], "commits lost"),
+        )
+        if count > 0
+    ]
+    detail = f"since the work was first declared: {', '.join(lost[:LISTED_MAX])}"
+    return [check("tasks", True, detail, "read the logs of the nodes that ran it", warn=True)] if lost else []
 
 
 def work_checks(
@@ -299,5 +330,6 @@ def member_checks(found: MeshState) -> list[dict[str, Any]]:
         ),
         check("members", not problems, "; ".join(problems) or "no problem is reported"),
         *failure_checks(answers["answers"]),
+        *task_checks(answers["answers"]),
         *work_checks(answers["answers"], found.voters, found.store.get("journals", [])),
     ]

@@ -79,7 +79,7 @@ def decide(
     call: Call,
     node: Annotated[str, typer.Argument(help="name of the member of which two copies were seen")],
     incarnation: Annotated[
-        str, typer.Argument(help="the life that goes on: 16 hex digits, of `meshfold status`")
+        str, typer.Argument(help="the life that goes on: 16 hex digits, of `meshfold status --json`")
     ],
 ) -> None:
     """Say which of two copies of a node goes on; the other is refused for good.

@@ -59,7 +59,7 @@ async def _find(node: Any, text: str) -> dict[str, Any]:
     catalog = await _catalog(node)
     for row in catalog["routes"]:
         if row["address"] == address.text:
-            return dict(row)
+            return dict(row) | {"silent": catalog["silent"]}
     if not (state := await _stored(node, text)):
         raise not_found(f"route {text}", catalog["silent"], "`meshfold route ls` lists them")
     return {
@@ -69,6 +69,7 @@ async def _find(node: Any, text: str) -> dict[str, Any]:
         "secrecy": state["secrecy"],
         "node": None,
         "owners": {},
+        "silent": catalog["silent"],
     }
 
 
@@ -97,14 +98,12 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
     found = await _describe(node, text)
     everyone = await ask_everyone(node, "flow", only=found["route"])
     rows: dict[str, list[dict[str, Any]]] = {}
+    local: dict[str, list[dict[str, Any]]] = {}
     for name, answer in everyone.answers.items():
-        for row in answer["routes"]:
-            if row["route"] == found["route"]:
-                rows.setdefault(reader_of(name, row), []).append(row)
-    local = {
-        name: [row for row in answer.get("local", ()) if row["route"] == found["route"]]
-        for name, answer in everyone.answers.items()
-    }
+        for by_reader, own in ((rows, answer["routes"]), (local, answer.get("local", ()))):
+            for row in own:
+                if row["route"] == found["route"]:
+                    by_reader.setdefault(reader_of(name, row), []).append(row)
     readers = {name: totals_of(own, local.get(name, ())) for name, own in rows.items()}
     return found | {"readers": readers, "silent": list(everyone.silent)}
 
@@ -112,6 +111,7 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
 def _route_lines(found: dict[str, Any]) -> list[str]:
     readers = [
         f"reader {name}: {one['rate_hz']:.1f}/s, {one['pending']} waiting, {one['lost']} lost"
+        + (" + an unknown tail of a producer that ended or is silent" if one["unknown_tail"] else "")
         + (f", reads the store {behind_text(one)}" if behind_text(one) else "")
         for name, one in found["readers"].items()
     ]
@@ -143,14 +143,14 @@ def _read_options(state: dict[str, Any]) -> dict[str, Any]:
     return {"contract": "latest"} if is_short else {"since": "last"}
 
 
-async def _latest_events(node: Any, text: str) -> list[dict[str, Any]]:
+async def _latest_events(node: Any, row: dict[str, Any]) -> list[dict[str, Any]]:
     """The latest events at the owners; if they have none, in the store, or else at a node that reads the route."""
+    text = row["address"]
 
     async def ask(*names: str) -> list[dict[str, Any]]:
         answers = await asyncio.gather(*(node.query("latest", node=name, route=text) for name in names))
         return [answer["event"] for answer in answers if answer["event"]]
 
-    row = await _find(node, text)
     if events := await ask(*row["owners"]):
         return events
     try:
@@ -197,10 +197,14 @@ def ls(call: Call) -> None:
 def show(call: Call, route: RouteText) -> None:
     """Show a route's address, schema, owner and readers; of a durable route also its retention and what is stored.
 
+    Exit code 1 if a node did not answer.
+
     Example: meshfold route show edge/host/cpu
     """
     Address.parse(route)
-    call.emit(call.run(lambda node: _with_readers(node, route)), _route_lines)
+    found = call.run(lambda node: _with_readers(node, route))
+    call.emit(found, _route_lines)
+    raise typer.Exit(exit_code(found["silent"]))
 
 
 @app.command()
@@ -230,17 +234,23 @@ def purge(
 @app.command()
 @on_mesh
 def latest(call: Call, route: RouteText) -> None:
-    """The latest event of a route, by its time if several nodes publish; exit code 1 if there is none.
+    """The latest event of a route, by its time if several nodes publish.
+
+    Exit code 1 if there is none, or if its owner may be among the nodes that did not answer.
 
     Example: meshfold route latest edge/host/memory --json
     """
     Address.parse(route)
-    events = call.run(lambda node: _latest_events(node, route))
+
+    async def work(node: Any) -> tuple[list[dict[str, Any]], list[str]]:
+        row = await _find(node, route)
+        return await _latest_events(node, row), [] if row["owners"] else row["silent"]
+
+    events, silent = call.run(work)
     event = max(events, key=lambda event: (event.get("time") or 0, event["seq"]), default=None)
-    call.emit(
-        event, lambda found: [_line(found) + _age(found)] if found else ["no event is retained or stored"]
-    )
-    raise typer.Exit(0 if event else 1)
+    nothing = "the nodes that answered have no event" if silent else "no event is retained or stored"
+    call.emit(event, lambda found: [_line(found) + _age(found) if found else nothing, *unanswered(silent)])
+    raise typer.Exit(exit_code(silent, holds=event is not None))
 
 
 def _age(event: dict[str, Any]) -> str:
@@ -301,7 +311,8 @@ def publish(
 ) -> None:
     """Publish values on a route that this login owns, or ask the owner of a request route to write them.
 
-    Lines of stdin go out as they come; a bad one stops it, named.
+    Lines of stdin go out as they come; a bad one stops it, named. Durable routes are refused.
+    Exit code 1 if a device refused a request, or did not answer it in time.
 
     Example: meshfold route publish operator/notes/line '"all well"'
     """
@@ -333,7 +344,10 @@ def publish(
         found: dict[str, Any] = {"route": address.short, "events": [row["event"] for row in rows]}
         return found | ({"writes": rows} if address.variant == "request" else {})
 
-    call.emit(call.run(work, publishing=True), lambda found: [])
+    found = call.run(work, publishing=True)
+    call.emit(found, lambda _: [])
+    applied = all(row["state"] in ("acknowledged", "reported") for row in found.get("writes", ()))
+    raise typer.Exit(exit_code((), holds=applied))
 
 
 async def _put(node: Any, r: Route[Any], item: Any) -> dict[str, str]:
@@ -375,6 +389,12 @@ def _value(text: str, where: str) -> Any:
 
 async def _outgoing(node: Any, address: Address, schema: str | None, first: Any) -> Route[Any]:
     """Return the route from the catalog. A new route gets the given schema, or that of the first value."""
+    if address.variant != "request" and await _stored(node, address.text):
+        raise ConfigError(
+            f"{address.short} is durable, and this command does not store events",
+            fix="publish from a program that shares the route with its contract",
+            item=address.short,
+        )
     catalog = await _catalog(node)
     known = {row["address"]: row for row in catalog["routes"]}.get(address.text)
     if known is not None:

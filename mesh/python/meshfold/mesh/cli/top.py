@@ -35,7 +35,7 @@ def rows_of(
 
     :param flow: rows of the accounting
     :param before: metrics snapshots by node; `after` is the same, `seconds` later. They give the rate of routes without readers.
-    :param local: rows of readers inside the nodes. Their drops are added to the row of their node, if it has one
+    :param local: rows of readers inside the nodes. Their drops and queues are added to the row of their node, if it has one
     """
     rows: dict[tuple[str, str | None], dict[str, Any]] = {}
     for found in flow:
@@ -52,8 +52,9 @@ def rows_of(
         # A reader measures the rate of the whole route, and repeats it for each producer.
         row["rate_hz"] = round(found["rate_hz"], 2)
     for found in local:
-        if (own := rows.get((found["route"], found["reader"]))) is not None:
+        if (own := rows.get((found["route"], reader_of(found["reader"], found)))) is not None:
             own["dropped"] |= {f"{why} ({found['kind']})": count for why, count in found["dropped"].items()}
+            own["lag"] += found.get("waiting", 0)
     read = {route for route, _ in rows}
     for node, vitals in after.items():
         earlier = _outgoing(before.get(node, {}))
@@ -184,7 +185,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
         f"{row['rate_hz']:.1f}",
         "-" if row["credit"] is None else str(row["credit"]),
         behind_text(row) or str(row["lag"]),
-        dropped,
+        dropped + (" + unknown tail" if row["unknown_tail"] else ""),
         f"{row['latency_ms'].get('p99', 0):.2f}" if row["latency_ms"] else "-",
     )
 
@@ -228,7 +229,9 @@ def screen_of(document: dict[str, Any]) -> Any:
     rows: list[tuple[str, ...]] = []
     for row in document["routes"]:
         *first, _, latency = _cells(row)
-        rows.append((*first, latency, str(sum(row["dropped"].values())), reasons(row["dropped"])))
+        dropped = f"{sum(row['dropped'].values())}{' + ?' if row['unknown_tail'] else ''}"
+        because = filter(None, (reasons(row["dropped"]), "unknown tail" if row["unknown_tail"] else ""))
+        rows.append((*first, latency, dropped, ", ".join(because)))
     unexplained = document["unexplained"]
     notes = [Text(f"{unexplained} unexplained", style="red" if unexplained else "green")]
     if silent := [one.partition(":")[0] for one in document["silent"]]:

@@ -144,18 +144,19 @@ class EntryReader:
         """
         problems, subject = self._runtime.problems, f"consumer {id(self)}"
         pause_s, began = RETRY_S, self._runtime.loop.time()
-        while self._consumer is None:
-            next_at = self._runtime.loop.time() + pause_s
-            try:
-                await self._open()
-            except MeshfoldError as error:
-                if not error.retryable:
-                    raise
-                problems.report(subject, f"a reader of the store waits: {error}")
-                await asyncio.sleep(next_at - self._runtime.loop.time())
-                pause_s = 2 * RETRY_S if next_at - began < ELECTION_S else RETRY_S_MAX
-            finally:
-                problems.clear(subject)
+        try:
+            while self._consumer is None:
+                next_at = self._runtime.loop.time() + pause_s
+                try:
+                    await self._open()
+                except MeshfoldError as error:
+                    if not error.retryable:
+                        raise
+                    problems.report(subject, f"a reader of the store waits: {error}")
+                    await asyncio.sleep(next_at - self._runtime.loop.time())
+                    pause_s = 2 * RETRY_S if next_at - began < ELECTION_S else RETRY_S_MAX
+        finally:
+            problems.clear(subject)
 
     async def _open(self) -> None:
         await self.close()

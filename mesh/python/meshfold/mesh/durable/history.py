@@ -103,6 +103,7 @@ class HistoryRead(DurableRead):
         state = follower.entries.following.routes.get(self.route.address)
         if state is not None and 0 < follower.position.anchor.seq < state.expired_seq:
             what = f"events of {self.route.text} expired before {self.options.name} had read them: keep more, or read sooner"
+            what += " (this is shown until the node restarts)"
             self._runtime.problems.report(f"expired {self.route.address}", what)
 
     async def _seek(self, follower: Follower) -> None:

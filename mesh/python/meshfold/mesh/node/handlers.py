@@ -24,7 +24,7 @@ from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.graph_queries import GrantedSight
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
-from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
+from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot, queue_rows
 from meshfold.mesh.node.producers import Producers
 from meshfold.mesh.node.short_values import short_event
 from meshfold.mesh.rpc.clock_check import ClockCheck
@@ -153,7 +153,7 @@ class NodeHandlers:
         problems += self._clock_check.problems()
         for name in self._voter.silent_members():
             votes = any(one.name == name for one in runtime.voters)
-            command = f"voter replace {name} NEW" if votes else f"node retire {name}"
+            command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             problems.append(
                 f"{name} is silent: check its process and its network; if it is gone for good: `meshfold {command}`"
             )
@@ -194,7 +194,7 @@ class NodeHandlers:
     async def flow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `flow`: the accounting of every route that this node reads and whose metadata the sender may read.
 
-        `local` has the readers inside this node that have dropped events, such as streams.
+        `local` has the readers inside this node and its tasks that have dropped events or have a backlog, such as streams and windows.
         With `values` it has the latest values as text, for routes that the sender may open. With `only`, a text of routes and
         spaces, it may leave out the others. With `totals` it has their sums instead of the rows, and the number of `shared` routes.
         """
@@ -212,10 +212,11 @@ class NodeHandlers:
                 text = short_event(bridge.latest())
                 found = [{**row, "latest": text} for row in found]
             rows += found
-        may_read = self._may_read(sender)
+        may_read, local = self._may_read(sender), queue_rows(self._runtime.graph)
         for term in self._failover.terms():
             rows += [row for row in self._with_producers(term.flow()) if may_read(row["route"])]
-        local = [row for row in self._metrics.queue_rows() if row["dropped"] and may_read(row["route"])]
+            local += [row | {"task": term.spec.name.text} for row in queue_rows(term.graph)]
+        local = [row for row in local if (row["dropped"] or row["waiting"]) and may_read(row["route"])]
         if args.get("totals"):
             shared = sum(
                 self._may(sender, Action.META_READ, one.route.addr) for one in self._bridges.outgoing.values()

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from meshfold.core import Graph
 from meshfold.mesh.bridge.bridges import Bridges
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.voter_services import VoterServices
 
-__all__ = ("MetricsSnapshot",)
+__all__ = ("MetricsSnapshot", "queue_rows")
 
 
 class MetricsSnapshot:
@@ -56,7 +57,7 @@ class MetricsSnapshot:
             "echo_age_s": None if echo_s is None else round(echo_s, 3),
             "members": list(self._member_rows()),
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
-            "queues": [row for row in self.queue_rows() if may_read(row["route"])],
+            "queues": [row for row in queue_rows(runtime.graph) if may_read(row["route"])],
             "outboxes": [row for row in self._outboxes() if may_read(row["route"])],
             "work": [row for row in self._failover.figures() if may_read(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
@@ -105,21 +106,24 @@ class MetricsSnapshot:
                 into, "in", stalled_s=0.0, rate_hz=into.rate.rate_hz(now_ns), latency=into.rate.histogram()
             )
 
-    def queue_rows(self) -> list[dict[str, Any]]:
-        """Local edges, summed by route and kind, because a program may open and close any number of streams."""
-        sums: dict[tuple[str, str], dict[str, Any]] = {}
-        for edge in self._runtime.graph.flow.edges():
-            if edge.kind == "tap":
-                continue
-            row = sums.setdefault(
-                (edge.route.text, edge.kind),
-                {"route": edge.route.text, "kind": edge.kind, "dropped": {}}
-                | dict.fromkeys(("edges", "offered", "delivered", "depth"), 0),
-            )
-            row["edges"] += 1
-            row["offered"] += edge.counters.offered
-            row["delivered"] += edge.counters.delivered
-            row["depth"] += edge.counters.pending
-            for reason, count in edge.counters.dropped.items():
-                row["dropped"][reason] = row["dropped"].get(reason, 0) + count
-        return list(sums.values())
+
+def queue_rows(graph: Graph) -> list[dict[str, Any]]:
+    """Return the edges of a graph, summed by route and kind, because a program may open and close any number of streams."""
+    sums: dict[tuple[str, str], dict[str, Any]] = {}
+    for edge in graph.flow.edges():
+        if edge.kind == "tap":
+            continue
+        row = sums.setdefault(
+            (edge.route.text, edge.kind),
+            {"route": edge.route.text, "kind": edge.kind, "dropped": {}}
+            | dict.fromkeys(("edges", "offered", "delivered", "depth", "waiting"), 0),
+        )
+        row["edges"] += 1
+        row["offered"] += edge.counters.offered
+        row["delivered"] += edge.counters.delivered
+        row["depth"] += edge.counters.pending
+        # An operator holds events on purpose, so they are no backlog.
+        row["waiting"] += edge.counters.pending if edge.operator is None else 0
+        for reason, count in edge.counters.dropped.items():
+            row["dropped"][reason] = row["dropped"].get(reason, 0) + count
+    return list(sums.values())

@@ -106,6 +106,7 @@ class _LocalRow(TypedDict):
     delivered: int
     dropped: dict[str, int]
     depth: int
+    waiting: NotRequired[int]
 
 
 class _Traffic(TypedDict):
@@ -116,6 +117,7 @@ class _Traffic(TypedDict):
 
 class _Totals(_Traffic):
     lost: int
+    unknown_tail: NotRequired[int]
     unexplained: int
     producers: dict[str, _Traffic]
 

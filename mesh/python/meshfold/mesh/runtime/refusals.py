@@ -9,7 +9,7 @@ from collections import Counter, deque
 from typing import Any, Final
 
 from meshfold.core import Address
-from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader
+from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader, SecurityError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Decision, TransportEvent
 from meshfold.mesh.runtime.audit_log import AuditLog
@@ -90,11 +90,15 @@ class Refusals:
         )
 
     def on_query(self, sender: Identity, command: str, error: MeshfoldError | None) -> None:
-        """Write a query of another node to the audit log, with the error that answered it. Redirects to the leader are left out."""
-        if isinstance(error, NotLeader) or (error is None and command in FREQUENT_QUERIES):
+        """Write a query of another node to the audit log, with the error that answered it.
+
+        A query that may succeed when it is repeated has failed, and was not refused. Redirects to the leader are left out.
+        """
+        refused = error is not None and (isinstance(error, SecurityError) or not error.retryable)
+        if isinstance(error, NotLeader) or (not refused and command in FREQUENT_QUERIES):
             return
-        because = "" if error is None else str(error)[:200]
-        self._audit.note(sender.name, f"ask {command}", "", error is None, because)
+        because = "" if error is None else str(error) if refused else f"it failed: {error}"
+        self._audit.note(sender.name, f"ask {command}", "", not refused, because[:200])
 
     def on_transport_event(self, event: TransportEvent) -> None:
         """Count what the connection refused."""

@@ -6,6 +6,8 @@ const digests = new WeakMap();
 const NOTHING = { routes: [] };
 /** A reader of the store that is fewer seconds behind counts as up to date. */
 const BEHIND_S_MIN = 2;
+/** Reasons for which a reader skips events on purpose. Such events do not count as lost. */
+const SKIPPED = /^(coalesced|sampled)\b/;
 
 function entry(map, key, make) {
   if (!map.has(key)) map.set(key, make());
@@ -16,9 +18,11 @@ function entry(map, key, make) {
 function digest(reader, flow) {
   const readings = [...Map.groupBy(flow.routes, (row) => row.route)].map(([route, rows]) => {
     const dropped = new Map();
-    for (const [reason, number] of rows.flatMap((row) => Object.entries(row.dropped))) dropped.set(reason, (dropped.get(reason) ?? 0) + number);
-    for (const { kind, dropped: own } of (flow.local ?? []).filter((row) => row.route === route)) {
-      for (const [reason, number] of Object.entries(own)) dropped.set(`${reason} (${kind})`, number);
+    const add = (reason, number) => SKIPPED.test(reason) || dropped.set(reason, (dropped.get(reason) ?? 0) + number);
+    for (const [reason, number] of rows.flatMap((row) => Object.entries(row.dropped))) add(reason, number);
+    const local = (flow.local ?? []).filter((row) => row.route === route);
+    for (const { kind, dropped: own } of local) {
+      for (const [reason, number] of Object.entries(own)) add(`${reason} (${kind})`, number);
     }
     return {
       route,
@@ -30,7 +34,8 @@ function digest(reader, flow) {
       dropped: Object.fromEntries(dropped),
       lost: sum([...dropped.values()]),
       delivered: sum(rows, (row) => row.delivered),
-      pending: sum(rows, (row) => row.pending),
+      unknownTail: rows.some((row) => row.unknown_tail),
+      pending: sum(rows, (row) => row.pending) + sum(local, (row) => row.waiting ?? 0),
       behind: Math.max(...rows.map((row) => row.behind_s ?? 0)),
       unexplained: sum(rows, (row) => Math.abs(row.unexplained)),
     };
@@ -45,6 +50,9 @@ export function backlog(readings) {
   const behind = Math.max(0, ...readings.map((reading) => reading.behind));
   return behind >= BEHIND_S_MIN ? `${duration(1000 * behind)} behind` : count(sum(readings, (reading) => reading.pending));
 }
+
+/** What to add to the losses of some readers, if a producer has ended or is silent and may have published more. */
+export const tail = (readings) => (readings.some((reading) => reading.unknownTail) ? " + unknown tail" : "");
 
 /** A route with the newest answer of each reader. That for the watched routes is usually newer than that for all. */
 export function freshest(mesh, route) {

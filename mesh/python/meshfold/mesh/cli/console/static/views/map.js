@@ -68,7 +68,7 @@ export function MapView({ mesh }) {
     ["Shared routes", count(shared)],
     ["Events delivered", rate(total("rate_hz"))],
     ["Waiting", count(total("pending"))],
-    ["Lost, with a reason", count(total("lost")), total("lost") && "warn"],
+    ["Lost, with a reason", count(total("lost")) + (total("unknown_tail") ? " + ?" : ""), total("lost") && "warn"],
     ["Unexplained", count(total("unexplained")), total("unexplained") && "bad"],
   ];
   return html`

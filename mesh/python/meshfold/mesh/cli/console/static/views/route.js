@@ -3,7 +3,7 @@ import { html, useRef, useState } from "../vendor/preact.js";
 import { useFeed, useWatch } from "../api.js";
 import { Chart } from "../chart.js";
 import { clock, count, duration, href, rate } from "../format.js";
-import { backlog, freshest, useRoutes } from "../model.js";
+import { backlog, freshest, tail, useRoutes } from "../model.js";
 import { Card, Head, Table, age, badge, note, reasons, secrecy, waiting } from "../parts.js";
 
 const POINTS_MAX = 4000;
@@ -19,7 +19,7 @@ const READERS = [
   ["Delivered", (reading) => count(reading.delivered), "number"],
   ["Waiting", (reading) => backlog([reading]), "number"],
   ["p99", (reading) => ("p99" in reading.latency ? duration(reading.latency.p99) : "–"), "number"],
-  ["Lost", (reading) => reasons({ ...reading.dropped, unexplained: reading.unexplained }), "number"],
+  ["Lost", (reading) => [reasons({ ...reading.dropped, unexplained: reading.unexplained }), tail([reading])], "number"],
 ];
 const CREDIT = [
   ["Queue", (row) => row.edge, "wide"],

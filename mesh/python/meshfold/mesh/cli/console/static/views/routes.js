@@ -2,7 +2,7 @@
 import { html } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { clip, count, plural, rate, sum } from "../format.js";
-import { backlog, freshest, useRoutes } from "../model.js";
+import { backlog, freshest, tail, useRoutes } from "../model.js";
 import { Card, Head, Table, age, routeLink, secrecy, useFilter } from "../parts.js";
 
 const readers = (route) => route.readings.map((reading) => reading.reader);
@@ -10,7 +10,7 @@ const COLUMNS = [
   ["Route", (route) => routeLink(route.name)],
   ["Rate", (route) => (route.readings.length ? rate(Math.max(...route.readings.map((reading) => reading.rate))) : "–"), "number"],
   ["Waiting", (route) => backlog(route.readings), "number"],
-  ["Lost", (route) => count(sum(route.readings, (reading) => reading.lost)), "number"],
+  ["Lost", (route) => count(sum(route.readings, (reading) => reading.lost)) + tail(route.readings), "number"],
   ["Shared by", (route) => route.owners.join(", ") || "–"],
   ["Delivered to", (route) => clip(readers(route).join(", "), 48) || "–"],
   ["Payload", (route) => secrecy(route.secrecy)],

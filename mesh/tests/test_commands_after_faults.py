@@ -1,0 +1,81 @@
+"""What the commands say after a producer was killed, a request was refused, or a task has failed."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from lying import command
+from meshfold.core import Action, Schema, route
+from meshfold.core.errors import StoreUnavailable
+from meshfold.mesh.cli.mesh_checks import task_checks
+from meshfold.mesh.durable.entry_reader import EntryReader
+from meshfold.mesh.local import LocalMesh
+from meshfold.security import Capability
+from storing import COUNTS, eventually, store
+from test_mesh_audit import killed
+from waiting import WAIT_S, until
+from working import LEASE_S, worker
+
+LEVEL = route("edge", "tank", "level", schema=Schema.int())
+RATIO = route("line", "out", "ratio", schema=Schema.float())
+pytestmark = pytest.mark.slow
+
+
+async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub:
+        edge = await mesh.node("edge").__aenter__()
+        await edge.share(LEVEL).ready(WAIT_S)
+        await hub.read(LEVEL).ready(WAIT_S)
+        edge.graph.publish(LEVEL, 7)
+        await until(lambda: hub.graph.latest(LEVEL) is not None)
+        await killed(edge)
+        await until(lambda: hub.session.voter.silent_members() == ["edge"])
+        top, show, latest = await asyncio.gather(
+            command(mesh, "top"), *(command(mesh, "route", verb, LEVEL.text) for verb in ("show", "latest"))
+        )
+    assert "0 + unknown tail" in top.out
+    assert "0 lost + an unknown tail" in show.out and show.code == 1
+    assert " 7 " in latest.out and "no answer from edge" in latest.out and latest.code == 1
+
+
+async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeover(mesh: LocalMesh) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a, worker(mesh, "b") as b:
+        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        first, second = [
+            await node.singleton("ratio", lease=LEASE_S)(
+                lambda graph: graph.pipe(COUNTS).map(lambda one: 1 / one).into(RATIO)
+            ).ready(WAIT_S)
+            for node in (a, b)
+        ]
+        assert (await command(mesh, "leader", "ratio")).out.startswith("a leads ratio")
+        await store(edge, shared, [0, 1])
+        await eventually(lambda: a.session.failover.figures()[0]["counters"]["failed"])
+        await first.close()
+        await eventually(lambda: second.running)
+        assert "ratio/main: 1 exceptions" in str(task_checks({"b": await b.query("status", node="b")}))
+
+
+async def test_the_command_does_not_publish_on_a_durable_route(mesh: LocalMesh) -> None:
+    mesh.grant("operator", Capability(Action.OWN, COUNTS.address))
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+        done = await command(mesh, "route", "publish", COUNTS.text, "2")
+    assert done.code == 2 and "is durable" in done.error
+
+
+async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attempt(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen: list[list[str]] = []
+
+    async def fail(_: Any) -> None:
+        seen.append(hub.session.runtime.problems.lines())
+        raise StoreUnavailable("no leader")
+
+    async with mesh.node("hub") as hub:
+        monkeypatch.setattr(EntryReader, "_open", fail)
+        hub.read(COUNTS, since="first")
+        await until(lambda: len(seen) > 1)
+        assert "hub: a reader of the store waits: no leader" in seen[1]
