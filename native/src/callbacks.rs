@@ -7,7 +7,7 @@ use meshfold_core::value::Value;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
-use pyo3::types::PyTuple;
+use pyo3::types::{PyBool, PyTuple};
 
 use crate::call::call;
 use crate::codec::encode;
@@ -165,6 +165,7 @@ pub(crate) fn takes_sides(stage: &[Function]) -> bool {
 }
 
 /// Pass a value, or the sides of a join, through the functions of a stage. Return None if a filter dropped it.
+#[inline]
 pub(crate) fn pass<'py>(
     py: Python<'py>,
     stage: &[Function],
@@ -179,7 +180,7 @@ pub(crate) fn pass<'py>(
         let result = call(py, &function.call, args)?;
         if function.way != CallKind::Filter {
             made = Some(result);
-        } else if !result.is_truthy()? {
+        } else if !result.is(PyBool::new(py, true)) && !result.is_truthy()? {
             return Ok(None);
         }
     }

@@ -360,9 +360,15 @@ impl GraphBase {
     /// >>> graph.latest(celsius) is None
     /// True
     fn latest(&self, py: Python<'_>, r: &Bound<'_, RouteBase>) -> PyResult<Option<Event>> {
-        self.begin(py)?;
         let index = self.index(py, r)?;
-        let found = self.state().engine.latest(index).cloned();
+        let mut state = self.state();
+        if state.engine.begins() {
+            drop(state);
+            self.begin(py)?;
+            state = self.state();
+        }
+        let found = state.engine.latest(index).cloned();
+        drop(state);
         Ok(found.map(|inner| Event::new(inner, r.clone().unbind())))
     }
 

@@ -290,10 +290,15 @@ fn through<'py>(
     let mut made = Results::Floats(Vec::with_capacity(len));
     let mut args = Vec::with_capacity(columns.len());
     for row in 0..len {
-        args.clear();
-        let mut put = |part: &Part<'_, 'py>| part.get(py, row).map(|arg| args.push(arg));
-        let result = columns.iter().try_for_each(&mut put);
-        match result.and_then(|()| pass(py, stage, &args)) {
+        let result = if let [only] = columns {
+            only.get(py, row).and_then(|arg| pass(py, stage, &[arg]))
+        } else {
+            args.clear();
+            let put = |part: &Part<'_, 'py>| part.get(py, row).map(|arg| args.push(arg));
+            let filled = columns.iter().try_for_each(put);
+            filled.and_then(|()| pass(py, stage, &args))
+        };
+        match result {
             Ok(Some(value)) => {
                 picks.push(row as u32);
                 made.push(&value, graph);

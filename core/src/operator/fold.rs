@@ -119,10 +119,15 @@ impl Aggregate {
         if self.what == What::Quantile {
             return Ok(Sorted::at_rest(numbers).value(self.parameter).into());
         }
-        let mut fold = Fold::default();
-        for number in numbers {
-            fold.push(self, number, usize::MAX);
+        if matches!(self.what, What::Sum | What::Mean) {
+            // The same as below, but the state is chosen once, not for each number.
+            let mut total = Total::default();
+            let numbers = numbers.filter(|number| !number.is_nan());
+            numbers.for_each(|number| total.push(self.what, number));
+            return total.value(self.what).map(Value::from);
         }
+        let mut fold = Fold::default();
+        numbers.for_each(|number| fold.push(self, number, usize::MAX));
         fold.value(self).map(Value::from)
     }
 }

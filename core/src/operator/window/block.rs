@@ -30,7 +30,7 @@ pub(super) struct Part<'a> {
 }
 
 /// Return the first row whose time is after `time`.
-fn above(times: &Times, len: usize, time: i64) -> usize {
+pub(super) fn above(times: &Times, len: usize, time: i64) -> usize {
     match times {
         Times::Same(same) if *same > time => 0,
         Times::Same(_) => len,

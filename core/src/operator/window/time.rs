@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::Kept;
-use super::block::Block;
+use super::block::{Block, above};
 use super::frame::Frame;
 use super::panes::{InsertRows, Pane, Panes, Place, Void};
-use crate::operator::chunk::{Chunk, Times};
+use crate::operator::chunk::Chunk;
 
 /// Items by time and order, and the ends of their windows.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -60,16 +60,12 @@ impl From<Windows> for Saved {
 
 impl Windows {
     fn insert_rows(&mut self, frame: &Frame, rows: Chunk, order: u64) {
-        let mut stretch = None;
-        for row in (0..rows.len()).rev() {
-            let time = rows.times.get(row);
-            if stretch.is_none_or(|begin| time <= begin) {
-                self.open.extend(frame.ends(time));
-                stretch = Some(frame.stretch(time));
-            }
-            if matches!(rows.times, Times::Same(_)) {
-                break;
-            }
+        // The rows are sorted, so only the last one of each stretch can open a window.
+        let mut left = rows.len();
+        while let Some(last) = left.checked_sub(1) {
+            let time = rows.times.get(last);
+            self.open.extend(frame.ends(time));
+            left = above(&rows.times, last, frame.stretch(time)).min(last);
         }
         self.blocks.push(Block::new(rows, order));
     }
