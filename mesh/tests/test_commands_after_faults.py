@@ -9,6 +9,7 @@ import pytest
 from lying import command
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
+from meshfold.mesh.cli.groups import problems_of
 from meshfold.mesh.cli.mesh_checks import task_checks
 from meshfold.mesh.durable.entry_reader import EntryReader
 from meshfold.mesh.local import LocalMesh
@@ -79,3 +80,17 @@ async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attemp
         hub.read(COUNTS, since="first")
         await until(lambda: len(seen) > 1)
         assert "hub: a reader of the store waits: no leader" in seen[1]
+
+
+def test_a_node_that_answers_is_not_called_silent() -> None:
+    hub = {"problems": ["edge is silent: check its process"]}
+    assert problems_of({"hub": hub}, ["hub"]) == set(hub["problems"])
+    (problem,) = problems_of({"hub": hub, "edge": {"problems": []}}, ["hub"])
+    assert problem.startswith("hub gets no heartbeats of edge, which answers")
+
+
+async def test_the_first_query_after_an_unclean_stop_is_not_counted_as_refused(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub:
+        await killed(await mesh.node("edge").__aenter__())
+        async with mesh.node("edge"):
+            assert "age" not in (await hub.query("status", node="edge"))["rejected"]

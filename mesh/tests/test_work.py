@@ -423,25 +423,22 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
 
 
 @pytest.mark.slow
-async def test_doctor_warns_of_work_that_runs_nowhere(mesh: LocalMesh) -> None:
-    async def checks() -> list[dict[str, Any]]:
-        return [
-            row
-            for row in (await command(mesh, "doctor", "--json")).document["checks"]
-            if row["name"] == "work"
-        ]
+async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
+    async def problems() -> str:
+        return str((await command(mesh, "status", "--json")).document["problems"])
 
     async with mesh.node("hub") as hub:
         hub.share(NUMBERS, contract="at_least_once")
         async with worker(mesh, "a") as a:
             await a.singleton("line/totals", lease=WAIT_S)(add_up).ready(WAIT_S)
-            assert "every task has a node" in str(await checks())
+            assert "line/totals" not in await problems()
         async with asyncio.timeout(2 * WAIT_S):
-            while "every task has a node" in str(warning := (await checks())[0]):
+            while "no node is known to run line/totals/main" not in (problem := await problems()):
                 pass
-        assert "no node is known to run line/totals/main" in str(warning)
-        assert (await command(mesh, *warning["fix"].rpartition("meshfold ")[2].split())).code == 0
-        assert not await checks()
+        doctor = await command(mesh, "doctor")
+        assert doctor.code == 1 and "no node is known to run" in doctor.out
+        assert (await command(mesh, *problem.split("`")[-2].split()[1:])).code == 0
+        assert "line/totals" not in await problems()
 
 
 async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:

@@ -319,7 +319,7 @@ async def test_what_cannot_be_asked_says_why(mesh: LocalMesh) -> None:
         text = route("edge", "lamp", "brightness", schema=Schema.str(), plane="write", variant="request")
         with pytest.raises(TooLarge):
             await panel.request(text, "x" * 600_000)
-        with pytest.raises(TransportTimeout, match="no running node shares"):
+        with pytest.raises(TransportTimeout, match="no node that answered shares"):
             await panel.request(LAMP.request, 1.0, timeout=0.2, node="hub")
         await edge.share(LAMP.request).close()
         with pytest.raises(TransportTimeout):

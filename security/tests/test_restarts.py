@@ -77,7 +77,7 @@ def test_no_stamp_shows_that_a_box_is_fresh_soon_after_an_unclean_stop() -> None
     restarted(mesh.hub, b"")
     assert refused_as(lambda: mesh.hub.opener.open_box(recorded, "q")) == "age"
     fresh = mesh.hub.opener.open_box(ask(mesh), "q", any_time=True)
-    assert (fresh.body, fresh.stale) == (b"ask", "age")
+    assert (fresh.body, fresh.stale) == (b"ask", "restarted")
     mesh.clock.ms += 2 * CLOCK_MS_MAX
     assert refused_as(lambda: mesh.hub.opener.open_box(recorded, "q")) == "age"
     assert mesh.hub.opener.open_box(ask(mesh), "q").body == b"ask"

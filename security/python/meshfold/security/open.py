@@ -35,7 +35,7 @@ from meshfold.security.seal import SIG_DOMAIN, box_info, section_aad, signed_byt
 from meshfold.security.starts import StartBook
 from meshfold.security.stored import stored_address
 
-__all__ = ("Opened", "OpenedControl", "Opener")
+__all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
 
 #: The last number an event can have is one below.
 SEQ_MAX: Final = 2**64 - 1
@@ -46,6 +46,8 @@ DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
 SUBKEYS_MAX: Final = 16_384
 PREDICTIONS_MAX: Final = 4096
+#: Why a frame with a recent timestamp is stale: this node may have opened it before an unclean stop.
+RESTARTED: Final = "restarted"
 _SEALED: Final = Flags.ENC | Flags.SIG
 #: Returns key and commitment for a class, a route and its epochs.
 _KeyOf = Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]]
@@ -613,7 +615,8 @@ class Opener(Guarded):
             raise FrameRejected("epoch", "a control frame names key epochs that it cannot have")
         stale = self._stale(header, self._now_ms()[0])
         if boxed and stale is None and self._now_ms()[1] < self._stale_until_ms:
-            stale = "age", "timestamps are not accepted shortly after an unclean stop"
+            reason = RESTARTED if any_time else "age"
+            stale = reason, "timestamps are not accepted shortly after an unclean stop"
         if stale is not None and not any_time:
             raise FrameRejected(*stale)
         hlc = None if any_time else header.hlc

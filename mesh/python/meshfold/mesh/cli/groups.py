@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.subjects import GROUP
 
 __all__ = ("groups_of", "problems_of")
@@ -75,15 +76,43 @@ def _known_to_voters(
 
 
 def problems_of(answers: Mapping[str, Mapping[str, Any]], voters: Collection[str]) -> set[str]:
-    """Return the problems in the `status` answers by node.
+    """Return the problems in the `status` answers by node, and the tasks that no node runs.
 
     Voters may report problems of other nodes. A problem that any other node reports gets its name in front, because it may be false.
     """
-    return {
-        problem if name in voters or problem.startswith(f"{name}: ") else f"{name}: {problem}"
+    reported = {
+        _reworded(problem, name, answers)
+        if name in voters
+        else f"{name}: {problem.removeprefix(f'{name}: ')}"
         for name, document in answers.items()
         for problem in document["problems"]
     }
+    return reported | set(_idle_tasks(answers, voters))
+
+
+def _reworded(problem: str, voter: str, answering: Collection[str]) -> str:
+    """A node that a voter calls silent may have answered this command."""
+    name, is_silent, _ = problem.partition(" is silent: ")
+    if is_silent and name in answering:
+        return f"{voter} gets no heartbeats of {name}, which answers; unless it has just started, check the network between them"
+    return problem
+
+
+def _idle_tasks(answers: Mapping[str, Mapping[str, Any]], voters: Collection[str]) -> list[str]:
+    """Return a problem for each task that has a saved state, but no leader and no candidate."""
+    journals = [
+        journal
+        for name, document in answers.items()
+        if name in voters and not any(line.get("without_elections") for line in document.get("groups", ()))
+        for journal in document.get("journals", ())
+    ]
+    taken = {group["group"] for group in groups_of(answers, voters)[0]} if journals else set[str]()
+    return [
+        f"no node is known to run {task.text}: start one that declares the work;"
+        f" if it has ended for good, remove its state: `meshfold route purge {journal} --yes`"
+        for journal in journals
+        if (task := TaskName.of_journal(journal)) and task.election not in taken
+    ]
 
 
 def newest(lines: list[dict[str, Any]]) -> dict[str, Any]:

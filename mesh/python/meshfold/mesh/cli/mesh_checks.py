@@ -16,7 +16,6 @@ from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.flow_totals import behind_text, reader_of
-from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import CLOCK_MS_MAX
 
@@ -37,7 +36,6 @@ __all__ = (
     "store_check",
     "task_checks",
     "voters_check",
-    "work_checks",
 )
 
 #: Messages may have half a MiB, and the login of a node with many grants is long.
@@ -295,28 +293,6 @@ def task_checks(statuses: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [check("tasks", True, detail, "read the logs of the nodes that ran it", warn=True)] if lost else []
 
 
-def work_checks(
-    statuses: Mapping[str, Any], voters: tuple[str, ...], journals: list[str]
-) -> list[dict[str, Any]]:
-    """Warn of tasks that have a saved state and no node. A mesh without work has no such check."""
-    led = {one["group"] for one in groups_of(statuses, voters)[0] if one["leader"] is not None}
-    idle = {
-        one: task.text for one in journals if (task := TaskName.of_journal(one)) and task.election not in led
-    }
-    if not idle:
-        return [check("work", True, "every task has a node")] if journals else []
-    fix = f"start a node that declares the work. If it has ended for good, remove its state: meshfold route purge {min(idle)} --yes"
-    return [
-        check(
-            "work",
-            True,
-            f"no node is known to run {', '.join(sorted(idle.values())[:LISTED_MAX])}",
-            fix,
-            warn=True,
-        )
-    ]
-
-
 def member_checks(found: MeshState) -> list[dict[str, Any]]:
     """Check that all nodes answer and report no problems."""
     answers = found.answers
@@ -331,5 +307,4 @@ def member_checks(found: MeshState) -> list[dict[str, Any]]:
         check("members", not problems, "; ".join(problems) or "no problem is reported"),
         *failure_checks(answers["answers"]),
         *task_checks(answers["answers"]),
-        *work_checks(answers["answers"], found.voters, found.store.get("journals", [])),
     ]

@@ -130,6 +130,7 @@ class NodeHandlers:
             "campaigns": self._electorate.campaigns(),
             "leads": self._electorate.leads(),
             "problems": self._problems(),
+            "journals": list(filter(self._may_read(sender), self._voter.journals())),
             "failures": sum(graph.failures()[0] for graph in self._failover.graphs()),
             "work": [row for row in self._failover.figures() if self._may_read(sender)(row["route"])],
             "rejected": dict(runtime.refusals.rejected),

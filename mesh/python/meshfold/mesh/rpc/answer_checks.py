@@ -52,6 +52,7 @@ class _Machine(TypedDict, total=False):
     work: list[_Task]
     campaigns: dict[str, float]
     leads: list[str]
+    journals: list[str]
     failures: int
 
 

@@ -32,6 +32,7 @@ from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_messag
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity, OpenedControl
 from meshfold.security.channel import REQUEST, KeyShare, Party
+from meshfold.security.open import RESTARTED
 from msgspec import structs
 
 __all__ = ("Outcome", "RequestListener")
@@ -132,7 +133,9 @@ class RequestListener(Generic[Request]):
             return seal_message(runtime, FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
 
         if opened.stale and not runtime.nonce.proves(request.nonce, runtime.clock.mono_ms()):
-            runtime.refusals.reject(opened.stale, message.subject)
+            # After an unclean stop every sender is asked for this proof. Nothing is wrong with its request.
+            if opened.stale != RESTARTED:
+                runtime.refusals.reject(opened.stale, message.subject)
             self._reply(Answer(nonce=runtime.nonce.current(runtime.clock.mono_ms())), message.reply, seal)
             return
         if request.share:

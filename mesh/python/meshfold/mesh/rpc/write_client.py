@@ -183,8 +183,8 @@ class WriteClient:
 
 def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
     return TransportTimeout(
-        f"no running node shares {r.text}{'' if node is None else f' as {node}'}; nothing was asked",
-        fix="check with `meshfold status` that its owner runs; the owner must call node.share(route)",
+        f"no node that answered shares {r.text}{'' if node is None else f' as {node}'}; nothing was asked",
+        fix="check with `meshfold status` that its owner runs and can be reached; the owner must call node.share(route)",
         subject=r.text,
     )
 

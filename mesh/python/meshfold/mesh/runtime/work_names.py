@@ -10,8 +10,10 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.runtime.authorization import missing_grant
 from meshfold.security import GrantBook, Identity
 
-__all__ = ("TaskName", "require_work", "work_pattern")
+__all__ = ("JOURNALS", "TaskName", "require_work", "work_pattern")
 
+#: The addresses of all journals and inboxes begin with this.
+JOURNALS: Final = "state.internal.work."
 _PREFIX: Final = "work/"
 
 

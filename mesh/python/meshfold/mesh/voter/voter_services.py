@@ -204,6 +204,10 @@ class VoterServices:
         """The members that a voter does not hear any more. Empty on other nodes, which do not receive all heartbeats."""
         return self._contacts.silent() if self._contacts is not None else []
 
+    def journals(self) -> list[str]:
+        """The journals of all tasks. Empty unless this node leads the voters."""
+        return self._store.journals() if self._store is not None else []
+
     def log_status(self) -> LogStatus:
         """The last known state of the control log, from this voter or from the heartbeats of the others."""
         runtime = self._runtime

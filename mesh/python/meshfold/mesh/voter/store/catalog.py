@@ -93,6 +93,11 @@ class Catalog:
         """All routes by address."""
         return self._all("route/", RouteRecord)
 
+    def addresses(self, prefix: str) -> list[str]:
+        """The addresses of the routes that begin with a text."""
+        keys = self._log.state.snapshot(f"{PREFIX}route/{prefix}")
+        return [key.removeprefix(f"{PREFIX}route/") for key in keys]
+
     def usage(self, address: str, generation: str) -> Usage:
         """The usage of a route as it was saved last."""
         found = self._get(f"usage/{address}", Usage) or Usage(generation)

@@ -37,7 +37,7 @@ from meshfold.mesh.payloads.server import authorize
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.runtime.authorization import grants_about, require_action, require_admin
 from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.runtime.work_names import JOURNALS, TaskName
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
@@ -357,6 +357,12 @@ class StoreHandlers:
                 await self._reserve(ledger, ledger.routes)
         return {"route": address.short, "events": state.events, "size_bytes": state.size_bytes}
 
+    def journals(self) -> list[str]:
+        """Return the addresses of the journals of all tasks if this voter leads. Other voters may be behind."""
+        if self._catalog.leading_term() is None:
+            return []
+        return list(filter(TaskName.of_journal, self._catalog.addresses(JOURNALS)))
+
     async def store(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_store`: the stream's settings and size. `stream` is None while there is none."""
         require_action(self._runtime.book, sender, Action.META_READ, "see the store")
@@ -364,11 +370,6 @@ class StoreHandlers:
         found: dict[str, Any] = {
             "stream": name,
             "routes": len(self._catalog.routes()),
-            "journals": [
-                one
-                for one in filter(TaskName.of_journal, self._catalog.routes())
-                if self._runtime.book.decide(sender.tag, Action.META_READ, Address.parse(one)).allowed
-            ],
             "losses": head.losses if head else 0,
         }
         if name is not None:
