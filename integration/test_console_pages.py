@@ -132,6 +132,23 @@ async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Pl
         await expect(cells).to_have_text(["packing", "queue", "packer", "3", "0", "3", "0"])
 
 
+async def test_a_route_shows_the_queue_and_the_losses_of_a_slow_stream(page: Page, plant: Plant) -> None:
+    counts, reader = route("counter", "in", "counts", schema=Schema.int()), plant.nodes["hub"]
+    async with plant.mesh.node("counter") as counter:
+        await counter.share(counts).ready(60)
+        changes = (
+            reader.graph.pipe(counts).distinct().into(route("hub", "in", "changes", schema=Schema.int()))
+        )
+        with changes, reader.graph.stream(counts, capacity=3):
+            bridge = await reader.read(counts).ready(60)
+            counter.graph.publish_many(counts, [1] * 10)
+            await visit(page, f"{page.url.partition('#')[0]}#/route/{counts.text}")
+            cells = page.locator("table", has_text="Delivered").locator("td")
+            await expect(cells.nth(3)).to_have_text("3")
+            await expect(cells.nth(5)).to_have_text("overflow_oldest (stream) 7")
+            await bridge.close()
+
+
 async def test_the_map_shows_a_linked_site_with_its_traffic(page: Page) -> None:
     await expect(page.locator(".box", has_text="site · current")).to_contain_text("head-office")
     await expect(page.get_by_label("To head-office: 1 route")).to_have_text(re.compile(r"[1-9].*/s"))

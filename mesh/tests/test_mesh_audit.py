@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 import shutil
 from typing import Any
+from unittest import mock
 
 import pytest
 from lying import command
-from meshfold.core import Schema, route
+from meshfold.core import Address, Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
 from meshfold.core.model.registry import Action
 from meshfold.mesh.cli import app as cli
 from meshfold.mesh.enrolment import attenuate_from
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.graph_queries import GrantedSight
+from meshfold.mesh.runtime.route_claims import RouteUse
 from meshfold.security import Grant, StartRecord, read_audit
 from test_mesh_rotation import signed
 from waiting import until
@@ -70,6 +73,22 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
         found = await panel.query("audit", node="panel", count=500)
     entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
     assert [entry for entry in entries if entry["action"] == "OWN" and not entry["allowed"]] == []
+
+
+async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await edge.share(FLOW).ready(WAIT_S)
+        runtime, stranger = edge.session.runtime, hub.session.runtime.identity
+        unknown = Address.parse("write.logical.nobody.line.flow.request")
+        with (
+            mock.patch.object(runtime.book, "_grants", {}),
+            mock.patch.object(runtime.book, "_decisions", {}),
+        ):
+            assert not list(runtime.claims._granted(stranger, [RouteUse("w", unknown.text)]))
+            assert not GrantedSight(runtime, stranger).sees(Action.META_READ, unknown)
+        found = await edge.query("audit", node="edge", count=500)
+    entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
+    assert [entry for entry in entries if entry["route"] == unknown.short] == []
 
 
 async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> None:

@@ -10,6 +10,7 @@ from lying import command
 from meshfold.core import Schema, route, sum_
 from meshfold.mesh import Node
 from meshfold.mesh.cli.mesh_checks import backlog_check
+from meshfold.mesh.durable import DurableLog
 from meshfold.mesh.local import LocalMesh
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
@@ -41,7 +42,26 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
             assert " s behind" in (await command(mesh, *words)).out, words
         assert f"hub reads {COUNTS.text} " in str(backlog_check({"hub": await flow_of(hub)}))
         assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
-        assert [row["behind_s"] for row in (await flow_of(hub))["routes"]] == [0]
+        await eventually(lambda: not hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"])
+
+
+async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ages: list[float] = []
+    monkeypatch.setattr("meshfold.mesh.durable.entry_reader.RECENT_MS", WAIT_S * 1000)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await hub.read(COUNTS, since="first").ready(WAIT_S)
+        hub.graph.observe(
+            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"])
+        )
+        stamp = DurableLog.stamp
+        # As if the event had waited in the outbox for 30 s.
+        monkeypatch.setattr(DurableLog, "stamp", lambda *args: (now := stamp(*args)) and now - (30_000 << 16))
+        await store(edge, shared, [1])
+        await until(lambda: ages)
+    assert ages[0] >= 29
 
 
 async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:

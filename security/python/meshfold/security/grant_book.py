@@ -232,7 +232,7 @@ class GrantBook:
                         Decision(Reason.ALLOWED, because, grant.hash, _limits(capability)),
                         (until_ms + 1) * 1_000_000,
                     )
-                if fault[0] > denied.reason:
+                if fault[0] >= denied.reason:
                     denied = Decision(fault[0], f"{name} is {fault[1]}")
         if denied.because:
             # Do not cache that a grant has expired: the clock may have been ahead, and may be corrected.

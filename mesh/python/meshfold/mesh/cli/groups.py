@@ -108,8 +108,8 @@ def _idle_tasks(answers: Mapping[str, Mapping[str, Any]], voters: Collection[str
     ]
     taken = {group["group"] for group in groups_of(answers, voters)[0]} if journals else set[str]()
     return [
-        f"no node is known to run {task.text}: start one that declares the work;"
-        f" if it has ended for good, remove its state: `meshfold route purge {journal} --yes`"
+        f"no node is known to run {task.text}: unless one is starting, start a node that declares the work;"
+        f" only if the work has ended for good, remove its state: `meshfold route purge {journal} --yes`"
         for journal in journals
         if (task := TaskName.of_journal(journal)) and task.election not in taken
     ]

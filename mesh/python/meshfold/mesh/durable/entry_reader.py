@@ -15,11 +15,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.ports import Message, Subscribed
+from meshfold.mesh.durable.entry import unpack
 from meshfold.mesh.durable.jetstream import JetStream
 from meshfold.mesh.durable.messages import Anchor, Following
 from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.security import Header
 
 __all__ = ("HEARTBEAT_S", "RETRY_S", "Delivery", "EntryReader")
 
@@ -35,6 +37,8 @@ RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
 #: Bytes that may wait here, each message counted with 256 more. The server's flow control normally stops it earlier.
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
+#: For this time after a message was stored, more of its writer may be on the way.
+RECENT_MS: Final = 2000
 #: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time, messages left.
 _REPLY: Final = re.compile(
     r"\$JS\.ACK\.(?:[^.]+\.[^.]+\.)?[^.]+\.[^.]+\.\d+\.(\d{1,18})\.(\d{1,18})\.([0-8]?\d{1,18})\.(\d{1,20})(?:\.[^.]+)?"
@@ -56,6 +60,15 @@ class Delivery(NamedTuple):
     def anchor(self) -> Anchor:
         """Its place in the stream."""
         return Anchor(self.seq, self.time_ns)
+
+    @property
+    def written_ms(self) -> int:
+        """When its writer sealed it, in ms since 1970. After an outage that is long before it was stored."""
+        stored_ms = self.time_ns // 1_000_000
+        try:
+            return min(stored_ms, Header.parse(unpack(self.data)[0]).hlc >> 16)
+        except FrameRejected:
+            return stored_ms
 
 
 class _Consumer:
@@ -116,8 +129,8 @@ class EntryReader:
         self._arrived = asyncio.Event()
         self._silent = 0
         self._silent_max = SILENT_BEATS
-        #: when the last message taken was stored, if the server had more; otherwise 0
-        self._followed_ns = 0
+        #: the last message taken, until the consumer is idle
+        self._last: Delivery | None = None
         #: whether nothing was stored behind the last message taken
         self.caught_up = False
         #: the answer that created the present consumer
@@ -129,13 +142,17 @@ class EntryReader:
         return self._consumer is not None and bool(self._consumer.queue)
 
     def behind_s(self) -> float:
-        """Return how long ago the next message was stored, or 0 if none is known to wait.
+        """Return how long ago the next message was written, or 0 if none is known to wait.
 
-        This compares the server's clock with ours. If the message has not arrived yet, the one before it counts.
+        The last message counts in its place if the server had more, or if it was stored just now: then the writer may be
+        sending a backlog. This compares the clocks of the writer and the server with ours.
         """
+        now_ms, last = self._runtime.clock.now_ms(), self._last
+        if last is not None and not last.left and now_ms - last.time_ns // 1_000_000 > RECENT_MS:
+            last = None
         queue = self._consumer.queue if self._consumer is not None else ()
-        stored_ns = next((item.time_ns for item in queue if isinstance(item, Delivery)), self._followed_ns)
-        return round(max(0.0, self._runtime.clock.now_ms() / 1e3 - stored_ns / 1e9), 1) if stored_ns else 0.0
+        oldest = next((item for item in queue if isinstance(item, Delivery)), last)
+        return 0.0 if oldest is None else round(max(0, now_ms - oldest.written_ms) / 1e3, 1)
 
     async def open(self) -> None:
         """Get a consumer if there is none. It tries until the broker and a voter answer.
@@ -190,10 +207,10 @@ class EntryReader:
         if isinstance(item, Delivery):
             consumer.size_bytes -= len(item.data)
             self._after, self.caught_up = item.anchor, not item.left
-            self._followed_ns = item.time_ns if item.left else 0
+            self._last = item
             return item
         if item is None:
-            self.caught_up, self._followed_ns = not consumer.queue, 0
+            self.caught_up, self._last = not consumer.queue, None
         else:
             await self._runtime.transport.publish(item, b"")
         return None

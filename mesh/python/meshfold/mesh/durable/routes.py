@@ -163,7 +163,7 @@ class DurableRoutes:
         # A reader of metadata does not have the events, and only a link knows what another site has.
         book, address = self._runtime.book, Address.parse(query.route)
         allowed = carries(book.grants_of(sender.tag), address.text) or (
-            query.level == "stored" and book.decide(sender.tag, Action.PAYLOAD_OPEN, address).allowed
+            query.level == "stored" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
         if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
             self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)

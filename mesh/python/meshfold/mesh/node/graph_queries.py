@@ -49,9 +49,9 @@ class GrantedSight:
         return [address, *(one for one in mirrors if one.owner != theirs)]
 
     def sees(self, action: Action, address: Address) -> bool:
-        """Whether a grant of the sender allows it now."""
+        """Whether a grant of the sender allows it now. What is left out of a list is not logged as refused."""
         return all(
-            self._book.decide(self._sender.tag, action, one).allowed for one in self._needed(action, address)
+            self._book.probe(self._sender.tag, action, one).allowed for one in self._needed(action, address)
         )
 
     def require(self, action: Action, r: Route[Any]) -> None:

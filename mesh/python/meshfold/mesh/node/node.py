@@ -564,7 +564,7 @@ class Node:
         `unexplained`, the number of events for which this does not hold.
 
         For a reader of the store, `behind_s` is the age in seconds of the oldest entry that it has not read yet. `local[]` has the
-        readers inside the nodes that have dropped events, summed by route and `kind`, with the `depth` of their queues.
+        readers inside the nodes that have dropped events or have a backlog, summed by route and `kind`, with the `depth` of their queues.
 
         :param values: add the latest value of each route that this node may open, as a short text in `latest`
         """

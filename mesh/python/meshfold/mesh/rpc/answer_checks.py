@@ -356,7 +356,7 @@ def _has_grant(book: GrantBook, sender: Identity, route: str, needed: Collection
         address = _address(route)
     except WiringError:
         return False
-    return book.allows_any(sender.tag, needed, address)
+    return any(book.probe(sender.tag, action, address).allowed for action in needed)
 
 
 def _check_sender(command: str, document: Mapping[str, Any], sender: Identity) -> None:

@@ -125,7 +125,8 @@ class RouteClaims:
             except FrameRejected:
                 return
             try:
-                allowed = self._book.decide(node.tag, action, parse_address(claim.address)).allowed
+                # A claim is repeated in every heartbeat. It is no attempt to use the route.
+                allowed = self._book.probe(node.tag, action, parse_address(claim.address)).allowed
             except WiringError as error:
                 raise FrameRejected("route", str(error)) from None
             if allowed:

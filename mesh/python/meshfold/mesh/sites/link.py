@@ -167,7 +167,7 @@ class _Link:
         found["routes"] = [
             row
             for row in found["routes"]
-            if book.decide(sender.tag, Action.META_READ, self._address(row["mirror"] or row["route"])).allowed
+            if book.probe(sender.tag, Action.META_READ, self._address(row["mirror"] or row["route"])).allowed
         ]
         # Problems name routes.
         return found if administers(book, sender) else found | {"problems": {}}
@@ -193,7 +193,7 @@ class _Link:
             return "this is not a route"
         if address.text != route or address.owner == runtime.name or not selects(self._rules.accept, route):
             return "the receiving site does not accept this route"
-        owns = runtime.book.decide(
+        owns = runtime.book.probe(
             runtime.identity.tag, Action.OWN, mirror_of(address, self._site).addr
         ).allowed
         return "" if owns else "the receiving end has no grant to store it"

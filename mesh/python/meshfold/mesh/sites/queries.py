@@ -129,8 +129,8 @@ class SiteQueries:
     def _may_read(self, sender: Identity, route: str) -> bool:
         book, address = self._runtime.book, Address.parse(route)
         # The other site speaks only for the sites whose routes are accepted from it.
-        accepted = book.decide(self._runtime.identity.tag, Action.OWN, address).allowed
-        return accepted and book.decide(sender.tag, Action.META_READ, address).allowed
+        accepted = book.probe(self._runtime.identity.tag, Action.OWN, address).allowed
+        return accepted and book.probe(sender.tag, Action.META_READ, address).allowed
 
     async def why(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `site_why`: the causes of an event as the other site knows them."""

@@ -216,7 +216,7 @@ class KeyHandlers:
 
     def _had_keys(self, tag: bytes, address: Address) -> bool:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
-        return self._runtime.book.allows_any(tag, actions, address)
+        return any(self._runtime.book.probe(tag, action, address).allowed for action in actions)
 
     async def decide(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `node_decide`: accept one incarnation of a node of which two copies were seen."""

@@ -104,7 +104,7 @@ class LogHandlers:
     def _may_delete(self, sender: Identity, key: str) -> bool:
         """Whether the sender administers the keys of this owner."""
         owner = owner_of(key)
-        return bool(owner) and self._book.decide(sender.tag, Action.KEY_ADMIN, _address(str(owner))).allowed
+        return bool(owner) and self._book.probe(sender.tag, Action.KEY_ADMIN, _address(str(owner))).allowed
 
     def _require_admin(self, sender: Identity, to: str) -> None:
         if not administers(self._book, sender):

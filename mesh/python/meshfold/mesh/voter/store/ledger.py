@@ -138,7 +138,7 @@ class Ledger:
 
     def _owns(self, address: Address, tag: bytes) -> bool:
         book = self._runtime.book
-        if book.decide(tag, Action.OWN, address).allowed:
+        if book.probe(tag, Action.OWN, address).allowed:
             return True
         # The writer may have stopped before this voter started.
         if (writer := self._catalog.writer(address.text, tag)) is not None:

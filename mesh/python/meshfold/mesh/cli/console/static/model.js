@@ -47,6 +47,7 @@ function digest(reader, flow) {
 
 /** What waits for some readers: a number of events, or how far the slowest reader of the store is behind. */
 export function backlog(readings) {
+  if (!readings.length) return "–";
   const behind = Math.max(0, ...readings.map((reading) => reading.behind));
   return behind >= BEHIND_S_MIN ? `${duration(1000 * behind)} behind` : count(sum(readings, (reading) => reading.pending));
 }
