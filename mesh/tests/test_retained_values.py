@@ -13,6 +13,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.bridge.catch_up import INCARNATIONS_MAX, Producer
 from meshfold.mesh.bridge.retained_client import Retained, RetainedClient
 from meshfold.mesh.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.flow_totals import refetched_text, totals_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import until
@@ -271,3 +272,5 @@ async def test_what_was_lost_on_the_way_comes_back_if_it_is_the_newest_of_its_ke
         assert sorted((event.key, event.seq) for event in seen) == [("a", 2), ("b", 4)]
         row = panel.session.bridges.incoming[STATE.address].flow("panel")[0]
         assert (row["dropped"], row["unexplained"]) == ({"link_loss": 3}, 0)
+        assert refetched_text(row) == ", of which 1 came later"
+        assert totals_of([row | {"producer_name": "edge", "ended": False}])["lost"] == 2

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from meshfold.mesh.durations import duration_text
 
-__all__ = ("behind_text", "reader_of", "totals_of")
+__all__ = ("behind_text", "reader_of", "refetched_text", "totals_of")
 
 #: A reader of the store that is fewer seconds behind counts as up to date.
 BEHIND_S_MIN: Final = 2.0
@@ -25,6 +25,11 @@ def behind_text(row: Mapping[str, Any]) -> str:
     """Return how far a reader of the store is behind, such as `19 min behind`. The text is empty if it is up to date."""
     behind_s = row.get("behind_s", 0.0)
     return f"{duration_text(int(behind_s * 1000))} behind" if behind_s >= BEHIND_S_MIN else ""
+
+
+def refetched_text(row: Mapping[str, Any]) -> str:
+    """Return what to add to the drops of a row if some of these events were delivered later, as the latest of their key."""
+    return f", of which {count} came later" if (count := row.get("refetched", 0)) else ""
 
 
 def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, Any]] = ()) -> dict[str, Any]:
@@ -50,7 +55,8 @@ def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, An
         "rate_hz": sum(rates.values()),
         "pending": sum(row["pending"] for row in rows) + sum(row.get("waiting", 0) for row in local),
         "behind_s": max((row.get("behind_s", 0.0) for row in rows), default=0.0),
-        "lost": sum(n for row in (*rows, *local) for why, n in row["dropped"].items() if why not in SKIPPED),
+        "lost": sum(n for row in (*rows, *local) for why, n in row["dropped"].items() if why not in SKIPPED)
+        - sum(row.get("refetched", 0) for row in rows),
         "unknown_tail": sum(row.get("unknown_tail", 0) for row in rows),
         "unexplained": sum(abs(row["unexplained"]) for row in rows),
         "producers": producers,

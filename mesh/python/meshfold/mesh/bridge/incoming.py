@@ -89,6 +89,8 @@ class IncomingBridge(Bridge):
         self._unknown_tails: dict[Producer, int] = {}
         #: the first events of producers that began while this bridge was reading, as far as they never arrived
         self._lost_heads: dict[Producer, int] = {}
+        #: events that were counted as lost, and then came with the retained values
+        self._refetched: Counter[Producer] = Counter()
         #: the events of incarnations that were forgotten
         self._former_delivered = 0
         self._former_dropped: Counter[str] = Counter()
@@ -152,6 +154,7 @@ class IncomingBridge(Bridge):
             producer = Producer(one.producer, one.incarnation)
             self._former_delivered += one.counters.delivered
             self._former_dropped.update(one.counters.dropped, link_loss=self._lost_heads.pop(producer, 0))
+            del self._refetched[producer]
             forget_producer(self._graph, self.route, *producer)
 
     async def _send_credit(self, credit: Credit) -> None:
@@ -282,11 +285,12 @@ class IncomingBridge(Bridge):
         self, producer: Producer, found: Retained, next_seq: int, taints: Sequence[Taint]
     ) -> None:
         """Push the retained values of a producer into the graph."""
-        events = found.events
-        if self._catch_up.follows(producer) and self.inlet.attach_seq(*producer):
+        events, missing = found.events, set[int]()
+        if self._catch_up.follows(producer) and (attach := self.inlet.attach_seq(*producer)):
             # An answer can overtake frames. Their events are still to come, or will be found missing and fetched then.
             next_seq = self.inlet.last_seq(*producer) + 1
             events = [event for event in events if event.seq < next_seq]
+            missing = self._not_latest(producer, {event.seq for event in events if event.seq >= attach})
         batches = [
             (event.meta, self._upcast(found.schema_id, event.payload) if self.form == "d" else None)
             for event in events
@@ -298,10 +302,16 @@ class IncomingBridge(Bridge):
             next_seq=next_seq,
             taints=(*self._taints, *taints),
         )
+        self._refetched[producer] += len(missing - self._not_latest(producer, missing))
         if found.began is not None:
             first, attach = found.began[0], self.inlet.attach_seq(*producer)
             fetched = sum(first <= event.seq < attach for event in events)
             self._lost_heads.setdefault(producer, max(0, attach - first - fetched))
+
+    def _not_latest(self, producer: Producer, numbers: set[int]) -> set[int]:
+        """Return those event numbers of a producer that are not the latest of a key in this graph."""
+        latest = self._graph.latest_by_key(self.route).values() if numbers else ()
+        return numbers - {event.seq for event in latest if (event.producer, event.incarnation) == producer}
 
     def _upcast(self, identity: bytes, payload: bytes | None) -> bytes | None:
         """Convert payloads of an older schema version. One that its upcaster refuses is counted, and has no value here."""
@@ -466,6 +476,7 @@ class IncomingBridge(Bridge):
             "delivered": counters.delivered,
             "replayed": counters.replayed,
             "dropped": lost,
+            "refetched": min(self._refetched[producer], lost.get("link_loss", 0)),
             "pending": pending,
             "unexplained": offered - counters.delivered - sum(lost.values()) - pending,
             "unknown_tail": self._unknown_tails.get(producer, 0),

@@ -53,7 +53,7 @@ from meshfold.mesh.cli.support import (
     say,
     standard_streams,
 )
-from meshfold.mesh.flow_totals import behind_text
+from meshfold.mesh.flow_totals import behind_text, refetched_text
 
 __all__ = ("app", "run")
 
@@ -232,7 +232,7 @@ def _flow_lines(found: dict[str, Any]) -> list[str]:
 def _equation(row: dict[str, Any], pending: int) -> str:
     return (
         f"{row['route']:<28} {row['reader']:<8} offered {row['offered']} = delivered {row['delivered']}"
-        f" + dropped {_dropped(row['dropped'])} + pending {pending}"
+        f" + dropped {_dropped(row['dropped'])}{refetched_text(row)} + pending {pending}"
     )
 
 

@@ -14,7 +14,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.cli.support import parse_duration
-from meshfold.mesh.flow_totals import behind_text, reader_of
+from meshfold.mesh.flow_totals import behind_text, reader_of, refetched_text
 
 __all__ = ("rows_of", "screen_of", "top")
 
@@ -45,6 +45,7 @@ def rows_of(
             row[name] += found[name]
         for reason, count in found["dropped"].items():
             row["dropped"][reason] = row["dropped"].get(reason, 0) + count
+        row["refetched"] += found.get("refetched", 0)
         row["latency_ms"] = found["latency_ms"]
         if found.get("credit") is not None:
             row["credit"] = (row["credit"] or 0) + found["credit"]
@@ -88,6 +89,7 @@ def _empty(route: str, reader: str | None) -> dict[str, Any]:
         "latency_ms": {},
         "credit": None,
         "lag": 0,
+        "refetched": 0,
         "behind_s": 0.0,
     }
 
@@ -185,7 +187,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
         f"{row['rate_hz']:.1f}",
         "-" if row["credit"] is None else str(row["credit"]),
         behind_text(row) or str(row["lag"]),
-        dropped + (" + unknown tail" if row["unknown_tail"] else ""),
+        dropped + refetched_text(row) + (" + unknown tail" if row["unknown_tail"] else ""),
         f"{row['latency_ms'].get('p99', 0):.2f}" if row["latency_ms"] else "-",
     )
 
@@ -230,7 +232,10 @@ def screen_of(document: dict[str, Any]) -> Any:
     for row in document["routes"]:
         *first, _, latency = _cells(row)
         dropped = f"{sum(row['dropped'].values())}{' + ?' if row['unknown_tail'] else ''}"
-        because = filter(None, (reasons(row["dropped"]), "unknown tail" if row["unknown_tail"] else ""))
+        because = filter(
+            None,
+            (reasons(row["dropped"]) + refetched_text(row), "unknown tail" if row["unknown_tail"] else ""),
+        )
         rows.append((*first, latency, dropped, ", ".join(because)))
     unexplained = document["unexplained"]
     notes = [Text(f"{unexplained} unexplained", style="red" if unexplained else "green")]

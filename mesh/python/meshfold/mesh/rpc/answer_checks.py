@@ -98,6 +98,7 @@ class _FlowRow(TypedDict):
     latency_ms: dict[str, float]
     behind_s: NotRequired[Annotated[float, msgspec.Meta(ge=0, le=1e12)]]
     silent: NotRequired[bool]
+    refetched: NotRequired[int]
 
 
 class _LocalRow(TypedDict):

@@ -20,6 +20,7 @@ function digest(reader, flow) {
     const dropped = new Map();
     const add = (reason, number) => SKIPPED.test(reason) || dropped.set(reason, (dropped.get(reason) ?? 0) + number);
     for (const [reason, number] of rows.flatMap((row) => Object.entries(row.dropped))) add(reason, number);
+    if (dropped.has("link_loss")) add("link_loss", -sum(rows, (row) => row.refetched ?? 0));
     const local = (flow.local ?? []).filter((row) => row.route === route);
     for (const { kind, dropped: own } of local) {
       for (const [reason, number] of Object.entries(own)) add(`${reason} (${kind})`, number);
