@@ -20,10 +20,16 @@ def shell(engine: Any, script: str) -> str:
         "user": "4711:4712",
         "read_only": True,
         "network_mode": "none",
-        "remove": True,
+        "detach": True,
         "tmpfs": {"/tmp": ""},
     }
-    return str(engine.containers.run(IMAGE, ["-ec", script], entrypoint="sh", **options).decode())
+    container = engine.containers.run(IMAGE, ["-ec", script], entrypoint="sh", **options)
+    try:
+        # Read the log after the end: following it can miss the output of a container that ends at once.
+        assert container.wait()["StatusCode"] == 0, container.logs().decode()
+        return str(container.logs(stderr=False).decode())
+    finally:
+        container.remove(force=True, v=True)
 
 
 def test_it_adds_at_most_120_mib_to_its_base(engine: Any) -> None:

@@ -7,6 +7,7 @@ import json
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from lying import WAIT_S, command
@@ -102,25 +103,19 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
 
 
 def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mesh: LocalMesh) -> None:
-    decisions: list[bytes] = []
     now_ns = [0]
     with mesh.node("hub") as hub:
         identity = hub.session.runtime.identity
-    book = GrantBook(
-        identity.cluster,
-        frozenset(),
-        clock=SystemClock(),
-        decided=lambda who, *_: decisions.append(who),
-    )
+    book = mock.Mock(wraps=GrantBook(identity.cluster, frozenset(), clock=SystemClock()))
     entitled = RouteClaims(book, lambda: now_ns[0])
     names = [f"read.logical.a.b.c{number}.meta" for number in range(2 * REFUSED_MAX)]
     for _ in range(3):
         assert entitled.owned(identity, names) == []
         assert entitled.used(identity, [f"d {name}" for name in names]) == []
-    assert REFUSED_MAX <= len(decisions) <= REFUSED_MAX + 10
+    assert REFUSED_MAX <= book.probe.call_count <= REFUSED_MAX + 10
     now_ns[0] = 3_600_000_000_000
     assert entitled.owned(identity, names) == []
-    assert len(decisions) > REFUSED_MAX + 10
+    assert book.probe.call_count > REFUSED_MAX + 10
 
 
 def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_again(
