@@ -86,7 +86,7 @@ def test_a_node_that_answers_is_not_called_silent() -> None:
     hub = {"problems": ["edge is silent: check its process"]}
     assert problems_of({"hub": hub}, ["hub"]) == set(hub["problems"])
     (problem,) = problems_of({"hub": hub, "edge": {"problems": []}}, ["hub"])
-    assert problem.startswith("hub gets no heartbeats of edge, which answers")
+    assert problem.startswith("hub gets no heartbeats from edge, although edge answers")
 
 
 async def test_the_first_query_after_an_unclean_stop_is_not_counted_as_refused(mesh: LocalMesh) -> None:

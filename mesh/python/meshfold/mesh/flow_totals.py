@@ -28,7 +28,7 @@ def behind_text(row: Mapping[str, Any]) -> str:
 
 
 def refetched_text(row: Mapping[str, Any]) -> str:
-    """Return what to add to the drops of a row if some of these events were delivered later, as the latest of their key."""
+    """Return a text such as `, of which 2 came later`. It counts dropped events that were then fetched as latest values."""
     return f", of which {count} came later" if (count := row.get("refetched", 0)) else ""
 
 

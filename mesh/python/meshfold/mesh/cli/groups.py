@@ -91,10 +91,10 @@ def problems_of(answers: Mapping[str, Mapping[str, Any]], voters: Collection[str
 
 
 def _reworded(problem: str, voter: str, answering: Collection[str]) -> str:
-    """A node that a voter calls silent may have answered this command."""
+    """Return a voter's problem. It is reworded if it calls a node silent that has answered this command."""
     name, is_silent, _ = problem.partition(" is silent: ")
     if is_silent and name in answering:
-        return f"{voter} gets no heartbeats of {name}, which answers; unless it has just started, check the network between them"
+        return f"{voter} gets no heartbeats from {name}, although {name} answers; unless it has just started, check the network between them"
     return problem
 
 

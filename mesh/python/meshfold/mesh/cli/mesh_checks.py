@@ -249,7 +249,7 @@ def backlog_check(flows: Mapping[str, Any]) -> dict[str, Any]:
             for row in answer.get("local", ())
             if row.get("waiting", 0) > max(WAITING_MAX, rates.get(row["route"], 0))
         ]
-    fix = "`meshfold audit flow` shows all. A reader that is behind, has a queue, or has credit 0 in `meshfold top` is too slow; otherwise look at the producer"
+    fix = "run `meshfold top --sort lag`. A reader is too slow if it is behind, has a queue or has credit 0. Otherwise look at the producer"
     return check(
         "backlog", True, "; ".join(behind[:LISTED_MAX]) or "no reader reports one", fix, warn=bool(behind)
     )
@@ -281,16 +281,19 @@ def task_checks(statuses: Mapping[str, Any]) -> list[dict[str, Any]]:
         f"{row['work']}/{row['task']}: {count} {what}"
         for status in statuses.values()
         for row in status.get("work", ())
-        for counts in [Counter(row["counters"])]
-        for count, what in (
-            (counts["failed"], "exceptions"),
-            (counts["missed"] - counts["recovered"], "events missed in the store"),
-            (counts["lost_commits"], "commits lost"),
-        )
+        for what, count in _losses(Counter(row["counters"])).items()
         if count > 0
     ]
     detail = f"since the work was first declared: {', '.join(lost[:LISTED_MAX])}"
     return [check("tasks", True, detail, "read the logs of the nodes that ran it", warn=True)] if lost else []
+
+
+def _losses(counters: Counter[str]) -> dict[str, int]:
+    return {
+        "exceptions": counters["failed"],
+        "events missed in the store": counters["missed"] - counters["recovered"],
+        "commits lost": counters["lost_commits"],
+    }
 
 
 def member_checks(found: MeshState) -> list[dict[str, Any]]:

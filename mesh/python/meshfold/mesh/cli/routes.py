@@ -111,7 +111,7 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
 def _route_lines(found: dict[str, Any]) -> list[str]:
     readers = [
         f"reader {name}: {one['rate_hz']:.1f}/s, {one['pending']} waiting, {one['lost']} lost"
-        + (" + an unknown tail of a producer that ended or is silent" if one["unknown_tail"] else "")
+        + (" + an unknown tail (a producer has ended or is silent)" if one["unknown_tail"] else "")
         + (f", reads the store {behind_text(one)}" if behind_text(one) else "")
         for name, one in found["readers"].items()
     ]
@@ -311,7 +311,7 @@ def publish(
 ) -> None:
     """Publish values on a route that this login owns, or ask the owner of a request route to write them.
 
-    Lines of stdin go out as they come; a bad one stops it, named. Durable routes are refused.
+    Lines of stdin go out as they come; an invalid line stops the command, and the error names it. Durable routes are refused.
     Exit code 1 if a device refused a request, or did not answer it in time.
 
     Example: meshfold route publish operator/notes/line '"all well"'

@@ -37,7 +37,7 @@ RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
 #: Bytes that may wait here, each message counted with 256 more. The server's flow control normally stops it earlier.
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
-#: For this time after a message was stored, more of its writer may be on the way.
+#: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
 #: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time, messages left.
 _REPLY: Final = re.compile(
@@ -144,8 +144,8 @@ class EntryReader:
     def behind_s(self) -> float:
         """Return how long ago the next message was written, or 0 if none is known to wait.
 
-        The last message counts in its place if the server had more, or if it was stored just now: then the writer may be
-        sending a backlog. This compares the clocks of the writer and the server with ours.
+        If the next message has not arrived, the last one is used, provided that the server had more or stored it just now.
+        This compares the clocks of the writer and the server with ours.
         """
         now_ms, last = self._runtime.clock.now_ms(), self._last
         if last is not None and not last.left and now_ms - last.time_ns // 1_000_000 > RECENT_MS:

@@ -563,6 +563,7 @@ class Node:
         """The accounting of every route at every reader: `routes[]` with `offered = delivered + dropped + pending`, and
         `unexplained`, the number of events for which this does not hold.
 
+        `refetched` counts the dropped events that a live reader got later, as latest values.
         For a reader of the store, `behind_s` is the age in seconds of the oldest entry that it has not read yet. `local[]` has the
         readers inside the nodes that have dropped events or have a backlog, summed by route and `kind`, with the `depth` of their queues.
 
