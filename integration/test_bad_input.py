@@ -87,7 +87,7 @@ def test_what_cannot_be_used_is_one_line_and_exit_code_two(
 
 
 @pytest.mark.parametrize("path", ["~", "~/state", "$HOME/x", "a$b"])
-def test_hl5_a_path_that_the_shell_should_have_replaced_is_refused(
+def test_a_path_that_the_shell_should_have_replaced_is_refused(
     meshfold: Callable[..., Any], tmp_path: Path, path: str
 ) -> None:
     refused(meshfold("up", "--for", "1s", "--dir", path), 2, "write the path out")
@@ -95,7 +95,7 @@ def test_hl5_a_path_that_the_shell_should_have_replaced_is_refused(
     assert {entry.name for entry in tmp_path.iterdir()} <= {"k"}
 
 
-def test_hl5_a_folder_with_other_files_and_what_is_no_folder_are_refused(
+def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     meshfold: Callable[..., Any], tmp_path: Path
 ) -> None:
     full, file, loop = tmp_path / "full", tmp_path / "file", tmp_path / "loop"
@@ -113,7 +113,7 @@ def test_hl5_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     assert file.read_text() == "mine"
 
 
-def test_hl10_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Callable[..., Any]) -> None:
+def test_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Callable[..., Any]) -> None:
     answer = meshfold("join", "--dir", "j", "mfj1_c2VjcmV0")
     refused(answer, 2, "--token-file")
     assert "c2VjcmV0" not in answer.stderr

@@ -244,7 +244,7 @@ def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine
     assert "names 0 members" in nobody.stderr
 
 
-def test_hl8_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh: Machine) -> None:
+def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh: Machine) -> None:
     mesh.ask("invite", "stranger", "--no-grants", "--out", "stranger.token")
     mesh.ask("join", "--dir", "stranger", "--token-file", "stranger.token")
     own = ("--context", "stranger/context.json")
@@ -303,7 +303,7 @@ def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
         ("route watch edge/host/cpu --count 2", "2>&- >&- <&-", 0, ""),
     ],
 )
-def test_hl9_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
+def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     mesh: Machine, command: str, redirected: str, code: int, said: str
 ) -> None:
     program = f"{shlex.quote(sys.executable)} -m meshfold.mesh"
@@ -313,7 +313,7 @@ def test_hl9_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     assert len(answer.stderr.strip().splitlines()) == (1 if said else 0), answer.stderr
 
 
-def test_hl9_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
+def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
     program = f"{shlex.quote(sys.executable)} -m meshfold.mesh up --for 1s --dir"
     for number, redirected in enumerate(("| true", ">&- 2>&- <&-")):

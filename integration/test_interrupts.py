@@ -54,9 +54,7 @@ def gone(processes: list[psutil.Process]) -> bool:
         (signal.SIGHUP,),
     ],
 )
-def test_hl9_a_second_signal_while_it_drains_changes_nothing(
-    machine: Machine, signals: tuple[int, ...]
-) -> None:
+def test_a_second_signal_while_it_drains_changes_nothing(machine: Machine, signals: tuple[int, ...]) -> None:
     up = machine.start_meshfold("up", "--json")
     wait_for(lambda: len(machine.delivered("hub")) >= 12, machine.logs)
     children = descendants(up)
@@ -71,7 +69,7 @@ def test_hl9_a_second_signal_while_it_drains_changes_nothing(
     assert list((machine.folder.parent / "tmp").iterdir()) == [], "temporary state was left behind"
 
 
-def test_hl9_a_node_that_is_told_to_stop_while_it_starts_leaves_no_partial_state(machine: Machine) -> None:
+def test_a_node_that_is_told_to_stop_while_it_starts_leaves_no_partial_state(machine: Machine) -> None:
     machine.ask("init", "--dir", "mesh", "--key-file", "k", "--nats", "nats://127.0.0.1:1")
     for _ in range(3):
         run = machine.start_meshfold("node", "run", "--dir", "mesh")
@@ -96,7 +94,7 @@ def test_process_1_of_the_image_obeys_a_sigterm_that_arrives_before_python_start
     assert done.returncode == 128 + signal.SIGTERM
 
 
-def test_hl7_a_second_mesh_on_one_state_directory_is_refused_and_the_first_goes_on(machine: Machine) -> None:
+def test_a_second_mesh_on_one_state_directory_is_refused_and_the_first_goes_on(machine: Machine) -> None:
     up = machine.start_meshfold("up", "--json", "--dir", "state")
     wait_for(lambda: len(machine.delivered("hub")) >= 12, machine.logs)
     second = machine.meshfold("up", "--dir", "state", "--for", "1s")

@@ -156,7 +156,7 @@ def test_tls_with_a_private_authority_is_checked_and_a_stranger_is_refused(
     assert "missing.pem" in missing.stderr
 
 
-def test_hl3_tls_asked_of_a_plaintext_server_is_refused(tmp_path: Path, started: list[Any]) -> None:
+def test_tls_asked_of_a_plaintext_server_is_refused(tmp_path: Path, started: list[Any]) -> None:
     server = Server(tmp_path / "server")
     machine = Machine(tmp_path / "machine")
     started += [server, machine]
@@ -224,7 +224,7 @@ def talker() -> Iterator[Callable[[bytes], str]]:
         (b'INFO {"version":"2.14.2","max_payload":1048576}\r\nPONG\r\n', "nats-server 2.14.2 is too old"),
     ],
 )
-def test_hl4_a_server_that_is_none_or_too_old_is_one_line_and_exit_code_two(
+def test_a_server_that_is_none_or_too_old_is_one_line_and_exit_code_two(
     tmp_path: Path, talker: Callable[[bytes], str], words: bytes, named: str
 ) -> None:
     machine = Machine(tmp_path / "machine")

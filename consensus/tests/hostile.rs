@@ -85,7 +85,7 @@ fn refused(message: Message, why: Refused) {
 }
 
 #[test]
-fn hc1_who_is_no_member_is_not_heard() {
+fn who_is_no_member_is_not_heard() {
     let body = || Body::Vote {
         last_index: 9,
         last_term: 9,
@@ -100,7 +100,7 @@ fn hc1_who_is_no_member_is_not_heard() {
 }
 
 #[test]
-fn hc2_what_is_meant_for_another_is_not_for_us() {
+fn what_is_meant_for_another_is_not_for_us() {
     let body = Body::TimeoutNow;
     refused(
         Message {
@@ -123,7 +123,7 @@ fn hc2_what_is_meant_for_another_is_not_for_us() {
 }
 
 #[test]
-fn hc3_a_term_that_nobody_reached_is_refused() {
+fn a_term_that_nobody_reached_is_refused() {
     for term in [5 + TERM_JUMP_MAX + 1, 1 << 63, u64::MAX] {
         let body = Body::Vote {
             last_index: 3,
@@ -136,7 +136,7 @@ fn hc3_a_term_that_nobody_reached_is_refused() {
 }
 
 #[test]
-fn hc4_stale_doubled_and_late_messages_change_nothing() {
+fn stale_doubled_and_late_messages_change_nothing() {
     let mut raft = follower();
     let late = [
         message(2, 5, append(1, 1, 2, vec![entry(2, 5)])),
@@ -172,7 +172,7 @@ fn hc4_stale_doubled_and_late_messages_change_nothing() {
 }
 
 #[test]
-fn hc5_entries_that_contradict_what_is_committed_are_refused() {
+fn entries_that_contradict_what_is_committed_are_refused() {
     refused(
         message(2, 5, append(1, 1, 3, vec![entry(2, 4)])),
         Refused::Entry,
@@ -197,7 +197,7 @@ fn hc5_entries_that_contradict_what_is_committed_are_refused() {
 }
 
 #[test]
-fn hc6_a_commit_behind_the_end_counts_as_far_as_is_proved() {
+fn a_commit_behind_the_end_counts_as_far_as_is_proved() {
     let mut raft = follower();
     raft.step(message(2, 5, append(2, 5, u64::MAX, vec![])))
         .expect("legal");
@@ -209,7 +209,7 @@ fn hc6_a_commit_behind_the_end_counts_as_far_as_is_proved() {
 }
 
 #[test]
-fn hc7_entries_out_of_order_and_too_large_are_refused() {
+fn entries_out_of_order_and_too_large_are_refused() {
     let large = Entry {
         data: vec![0; ENTRY_BYTES_MAX + 1],
         ..entry(4, 5)
@@ -237,7 +237,7 @@ fn hc7_entries_out_of_order_and_too_large_are_refused() {
 }
 
 #[test]
-fn hc8_a_second_vote_in_a_term_goes_to_nobody_else() {
+fn a_second_vote_in_a_term_goes_to_nobody_else() {
     let mut raft = Raft::new(SETTINGS, HardState::default(), founding(), vec![]);
     let vote = |from| {
         message(
@@ -270,7 +270,7 @@ fn hc8_a_second_vote_in_a_term_goes_to_nobody_else() {
 }
 
 #[test]
-fn hc8_a_candidate_that_lacks_entries_gets_no_vote() {
+fn a_candidate_that_lacks_entries_gets_no_vote() {
     for (last_index, last_term) in [(2, 5), (9, 4), (0, 0)] {
         let mut raft = follower();
         let body = Body::Vote {
@@ -390,7 +390,7 @@ fn piece(offset: u64, data: &[u8], whole: u32, index: u64) -> Body {
 }
 
 #[test]
-fn hc10_pieces_of_a_snapshot_out_of_order_damaged_or_old_do_no_harm() {
+fn pieces_of_a_snapshot_out_of_order_damaged_or_old_do_no_harm() {
     let whole = checksum(b"abcdef");
     let mut raft = follower();
     let mut answer = |body| {
@@ -420,7 +420,7 @@ fn hc10_pieces_of_a_snapshot_out_of_order_damaged_or_old_do_no_harm() {
 }
 
 #[test]
-fn hc10_a_piece_that_cannot_be_one_is_refused() {
+fn a_piece_that_cannot_be_one_is_refused() {
     refused(message(2, 5, piece(4, b"abc", 0, 9)), Refused::Snapshot);
     refused(
         message(2, 5, piece(u64::MAX, b"abc", 0, 9)),
@@ -443,7 +443,7 @@ fn hc10_a_piece_that_cannot_be_one_is_refused() {
 }
 
 #[test]
-fn hc12_nobody_is_promised_a_vote_while_the_leader_is_heard() {
+fn nobody_is_promised_a_vote_while_the_leader_is_heard() {
     let mut raft = follower();
     let ask = || {
         message(
@@ -469,7 +469,7 @@ fn hc12_nobody_is_promised_a_vote_while_the_leader_is_heard() {
 }
 
 #[test]
-fn hc16_a_node_that_stood_still_leads_no_more() {
+fn a_node_that_stood_still_leads_no_more() {
     let mut raft = follower();
     for _ in 0..20 {
         raft.tick();

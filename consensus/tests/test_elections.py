@@ -52,7 +52,7 @@ async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp
 
 
 @pytest.mark.parametrize("jump_s", [-3600, 3600])
-async def test_hc18_a_wall_clock_that_jumps_ends_and_extends_nothing(tmp_path: Path, jump_s: int) -> None:
+async def test_a_wall_clock_that_jumps_ends_and_extends_nothing(tmp_path: Path, jump_s: int) -> None:
     clock = Hands()
     log = SoloLog.open(tmp_path, node="hub")
     elections = Elections(log, clock)

@@ -12,7 +12,7 @@ from meshfold.consensus import Fence, Token
 from meshfold.core.errors import ConfigError, Fenced, QueueFull, StoreDamaged, WiringError
 
 
-def test_hc17_a_lower_token_is_refused_and_an_equal_one_passes(tmp_path: Path) -> None:
+def test_a_lower_token_is_refused_and_an_equal_one_passes(tmp_path: Path) -> None:
     fence = Fence(tmp_path / "fence")
     assert fence.highest("line-7") is None
     fence.admit(Token("line-7", 5))

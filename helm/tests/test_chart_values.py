@@ -28,81 +28,72 @@ def refused(chart: Chart, values: dict[str, Any]) -> str:
     return str(caught.value)
 
 
-REFUSED: list[tuple[str, dict[str, Any], str]] = [
-    ("HH1", {"voters": {"replicas": 2}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
-    ("HH1", {"voters": {"replicas": 4}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
-    ("HH1", {"voters": {"replicas": 0}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
-    ("HH2", {"voters": {"persistence": {"enabled": False}}}, "voters.persistence.enabled: without a volume"),
-    ("HH3", {"broker": {"auth": {"method": "none"}}}, "'/broker/auth/method': value must be one of"),
-    ("HH3", {"image": {"tag": "latest"}}, "image.tag: latest can change at any time"),
-    ("HH3", {"podSecurityContext": {"runAsUser": 0}}, "'/podSecurityContext/runAsUser': minimum"),
+REFUSED: list[tuple[dict[str, Any], str]] = [
+    ({"voters": {"replicas": 2}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
+    ({"voters": {"replicas": 4}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
+    ({"voters": {"replicas": 0}}, "'/voters/replicas': value must be one of 1, 3, 5, 7"),
+    ({"voters": {"persistence": {"enabled": False}}}, "voters.persistence.enabled: without a volume"),
+    ({"broker": {"auth": {"method": "none"}}}, "'/broker/auth/method': value must be one of"),
+    ({"image": {"tag": "latest"}}, "image.tag: latest can change at any time"),
+    ({"podSecurityContext": {"runAsUser": 0}}, "'/podSecurityContext/runAsUser': minimum"),
     (
-        "HH3",
         {"podSecurityContext": {"runAsNonRoot": False}},
         "'/podSecurityContext/runAsNonRoot': value must be true",
     ),
-    ("HH3", {"securityContext": {"runAsUser": 0}}, "'/securityContext/runAsUser': minimum"),
-    ("HH3", {"securityContext": {"privileged": True}}, "'/securityContext/privileged': value must be false"),
+    ({"securityContext": {"runAsUser": 0}}, "'/securityContext/runAsUser': minimum"),
+    ({"securityContext": {"privileged": True}}, "'/securityContext/privileged': value must be false"),
     (
-        "HH3",
         {"securityContext": {"capabilities": {"add": ["NET_ADMIN"]}}},
         "'/securityContext/capabilities/add'",
     ),
     (
-        "HH3",
         {"securityContext": {"allowPrivilegeEscalation": True}},
         "'/securityContext/allowPrivilegeEscalation': value must be false",
     ),
     (
-        "HH3",
         {"extraVolumes": [{"name": "disk", "hostPath": {"path": "/"}}]},
         "extraVolumes: disk is a hostPath",
     ),
-    ("HH4", {"broker": {"auth": {"token": "s3cret"}}}, "'/broker/auth': additional properties 'token'"),
-    ("HH4", {"mesh": {"root": {"passphrase": "s3cret"}}}, "additional properties 'passphrase' not allowed"),
-    ("HH4", {"extraEnv": [{"name": "DB_PASSWORD", "value": "s3cret"}]}, "DB_PASSWORD looks like a secret"),
-    ("HH4", {"broker": {"url": "nats://me:s3cret@broker:4222"}}, "broker.url: the URL contains a login"),
-    ("HH6", {"voters": {"replicas": "3"}}, "'/voters/replicas': value must be one of"),
-    ("HH6", {"health": {"port": "8080"}}, "'/health/port': got string, want integer"),
-    ("HH6", {"health": {"port": 80}}, "'/health/port': minimum: got 80, want 1,024"),
-    ("HH6", {"voter": {"replicas": 3}}, "additional properties 'voter' not allowed"),
+    ({"broker": {"auth": {"token": "s3cret"}}}, "'/broker/auth': additional properties 'token'"),
+    ({"mesh": {"root": {"passphrase": "s3cret"}}}, "additional properties 'passphrase' not allowed"),
+    ({"extraEnv": [{"name": "DB_PASSWORD", "value": "s3cret"}]}, "DB_PASSWORD looks like a secret"),
+    ({"broker": {"url": "nats://me:s3cret@broker:4222"}}, "broker.url: the URL contains a login"),
+    ({"voters": {"replicas": "3"}}, "'/voters/replicas': value must be one of"),
+    ({"health": {"port": "8080"}}, "'/health/port': got string, want integer"),
+    ({"health": {"port": 80}}, "'/health/port': minimum: got 80, want 1,024"),
+    ({"voter": {"replicas": 3}}, "additional properties 'voter' not allowed"),
     (
-        "HH6",
         {"workerDefaults": {"autoscale": {}}},
         "'/workerDefaults': additional properties 'autoscale' not allowed",
     ),
-    ("HH6", {"config": {"log_levle": "info"}}, "'/config': additional properties 'log_levle' not allowed"),
-    ("HH6", {"config": {"dir": "/elsewhere"}}, "'/config': additional properties 'dir' not allowed"),
-    ("HH6", {"networkPolicy": {"enabled": "yes"}}, "'/networkPolicy/enabled': got string, want boolean"),
-    ("HH6", {"otel": {"protocol": "http"}}, "'/otel/protocol': value must be one of"),
-    ("HH6", {"workerDefaults": {"app": "rm -rf"}}, "'/workerDefaults/app': 'rm -rf' does not match pattern"),
-    ("HH7", {"podDisruptionBudget": {"maxUnavailable": 2}}, "additional properties 'maxUnavailable'"),
-    ("HH9", {"mesh": {"name": "my mesh"}}, "'/mesh/name': 'my mesh' does not match pattern"),
-    ("HH9", {"mesh": {"name": "plant.one"}}, "'/mesh/name': 'plant.one' does not match pattern"),
-    ("HH9", {"mesh": {"name": "Plant"}}, "'/mesh/name': 'Plant' does not match pattern"),
-    ("HH9", {"mesh": {"name": "p" * 200}}, "'/mesh/name'"),
-    ("other", {"broker": {"url": ""}}, "broker.auth: the installed NATS servers accept only"),
-    ("other", {"workers": [{"name": "a"}, {"name": "a"}]}, "workers: the name a is taken"),
-    ("other", {"workers": [{"name": "nats"}]}, "workers: the name nats is taken"),
-    ("other", {"workers": [{"app": "reader"}]}, "missing property 'name'"),
-    ("other", {"merge": {"Service/typo": {}}}, "merge: the release has no object Service/typo"),
+    ({"config": {"log_levle": "info"}}, "'/config': additional properties 'log_levle' not allowed"),
+    ({"config": {"dir": "/elsewhere"}}, "'/config': additional properties 'dir' not allowed"),
+    ({"networkPolicy": {"enabled": "yes"}}, "'/networkPolicy/enabled': got string, want boolean"),
+    ({"otel": {"protocol": "http"}}, "'/otel/protocol': value must be one of"),
+    ({"workerDefaults": {"app": "rm -rf"}}, "'/workerDefaults/app': 'rm -rf' does not match pattern"),
+    ({"podDisruptionBudget": {"maxUnavailable": 2}}, "additional properties 'maxUnavailable'"),
+    ({"mesh": {"name": "my mesh"}}, "'/mesh/name': 'my mesh' does not match pattern"),
+    ({"mesh": {"name": "plant.one"}}, "'/mesh/name': 'plant.one' does not match pattern"),
+    ({"mesh": {"name": "Plant"}}, "'/mesh/name': 'Plant' does not match pattern"),
+    ({"mesh": {"name": "p" * 200}}, "'/mesh/name'"),
+    ({"broker": {"url": ""}}, "broker.auth: the installed NATS servers accept only"),
+    ({"workers": [{"name": "a"}, {"name": "a"}]}, "workers: the name a is taken"),
+    ({"workers": [{"name": "nats"}]}, "workers: the name nats is taken"),
+    ({"workers": [{"app": "reader"}]}, "missing property 'name'"),
+    ({"merge": {"Service/typo": {}}}, "merge: the release has no object Service/typo"),
     (
-        "other",
         {"broker": {"auth": {"method": "token", "existingSecret": ""}}},
         "broker.auth.existingSecret: the method token",
     ),
     (
-        "other",
         {"broker": {"tls": {"certKey": "tls.crt"}}},
         "broker.tls.keyKey: a client certificate needs its private key",
     ),
-    ("other", {"broker": {"url": "http://broker"}}, "'/broker/url': 'http://broker' does not match pattern"),
+    ({"broker": {"url": "http://broker"}}, "'/broker/url': 'http://broker' does not match pattern"),
 ]
 
 
-@pytest.mark.parametrize(
-    ("values", "says"), [(values, says) for _, values, says in REFUSED], ids=[row for row, _, _ in REFUSED]
-)
+@pytest.mark.parametrize(("values", "says"), REFUSED)
 def test_bad_values_are_refused_by_name(chart: Chart, values: dict[str, Any], says: str) -> None:
     message = refused(chart, values)
     assert says in message
@@ -119,12 +110,12 @@ def test_bad_values_are_refused_by_name(chart: Chart, values: dict[str, Any], sa
         {"extraVolumes": [{"name": "disk", "hostPath": {"path": "/"}}]},
     ],
 )
-def test_hh3_who_says_that_he_tries_things_may(chart: Chart, values: dict[str, Any]) -> None:
+def test_who_says_that_he_tries_things_may(chart: Chart, values: dict[str, Any]) -> None:
     refused(chart, values)
     assert chart.render(merged(DEV, values))
 
 
-def test_hh7_no_two_voters_share_a_node_and_one_at_a_time_is_evicted(chart: Chart) -> None:
+def test_no_two_voters_share_a_node_and_one_at_a_time_is_evicted(chart: Chart) -> None:
     for strength in ("hard", "soft"):
         objects = chart.render({"voters": {"replicas": 5, "antiAffinity": strength}})
         spec = objects["StatefulSet", VOTERS]["spec"]["template"]
@@ -139,7 +130,7 @@ def test_hh7_no_two_voters_share_a_node_and_one_at_a_time_is_evicted(chart: Char
         assert objects["PodDisruptionBudget", VOTERS]["spec"]["maxUnavailable"] == 1
 
 
-def test_hh8_the_network_policy_is_on_by_default_and_lets_in_the_health_port_alone(chart: Chart) -> None:
+def test_the_network_policy_is_on_by_default_and_lets_in_the_health_port_alone(chart: Chart) -> None:
     policy = chart.render()["NetworkPolicy", f"{RELEASE}-meshfold"]["spec"]
     assert policy["policyTypes"] == ["Ingress"]
     (rule,) = policy["ingress"]

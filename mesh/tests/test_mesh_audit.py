@@ -225,7 +225,7 @@ async def test_hk10_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decid
             await until(lambda: (found := hub.graph.latest(FLOW)) is not None and found.value == 4)
 
 
-async def test_hl7_the_same_node_twice_is_refused(mesh: LocalMesh) -> None:
+async def test_the_same_node_twice_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"):
         with pytest.raises(ConfigError, match="in use by another process that is this node; .* are a clone"):
             async with mesh.node("hub"):

@@ -50,14 +50,12 @@ def server(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("server", [""], indirect=True)
-def test_hl4_a_plain_server_has_no_open_doors(server: str) -> None:
+def test_a_plain_server_has_no_open_doors(server: str) -> None:
     assert monitor_check(server_info(server))["ok"]
 
 
 @pytest.mark.parametrize("server", [DOORS], indirect=True)
-def test_hl4_open_doors_and_flags_are_named(
-    server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_open_doors_and_flags_are_named(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = monitor_check(server_info(server))
     assert not found["ok"]
     for word in ("mqtt is open", "websocket is open", "js_ack_fc_v2"):
@@ -69,13 +67,13 @@ def test_hl4_open_doors_and_flags_are_named(
     "url",
     ["nats://127.0.0.1:4222", "http://", "ftp://x", "file:///etc/passwd", "http://a:b@127.0.0.1", "", "8222"],
 )
-def test_hl4_what_is_no_monitoring_address_is_refused(url: str) -> None:
+def test_what_is_no_monitoring_address_is_refused(url: str) -> None:
     with pytest.raises(ConfigError, match="not a monitoring address"):
         server_info(url)
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b"{}", b"null", b"x" * (1024 * 1024 + 2), b"\xff\xfe"])
-def test_hl4_what_answers_and_is_no_server_is_refused(body: bytes) -> None:
+def test_what_answers_and_is_no_server_is_refused(body: bytes) -> None:
     class Page(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)

@@ -176,7 +176,7 @@ async def stopped_outside(pid: int, fence: Path) -> None:
             await asyncio.sleep(0)
 
 
-async def test_hc16_a_holder_that_stood_still_writes_nothing_behind_its_successor(
+async def test_a_holder_that_stood_still_writes_nothing_behind_its_successor(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     fence, sink = tmp_path / "fence", tmp_path / "sink"

@@ -42,8 +42,8 @@ def test_the_file_of_the_working_directory_and_the_variable_are_found(tmp_path: 
     assert load_settings(environ={"MESHFOLD_CONFIG": str(other)}).name == "there"
 
 
-#: HL1: bad files; what the message has to name.
-HL1 = {
+#: Bad files, and what the message has to name.
+BAD_FILES = {
     "unknown key": (b'[node]\nnmae = "x"\n', r"some\.toml:2: unknown key 'nmae'; did you mean name\?"),
     "unknown table": (b'\n[nodes]\nname = "x"\n', r"some\.toml:2: unknown key 'nodes'; did you mean node\?"),
     "wrong type": (b"[node]\nname = 5\n", r"some\.toml:2: name: Expected `str \| null`, got `int`"),
@@ -60,9 +60,9 @@ HL1 = {
 }
 
 
-@pytest.mark.parametrize("row", HL1)
-def test_hl1_a_bad_file_is_named_with_its_line(tmp_path: Path, row: str) -> None:
-    data, message = HL1[row]
+@pytest.mark.parametrize("row", BAD_FILES)
+def test_a_bad_file_is_named_with_its_line(tmp_path: Path, row: str) -> None:
+    data, message = BAD_FILES[row]
     with pytest.raises(ConfigError, match=message):
         load_settings(written(tmp_path, data), environ={})
 
@@ -71,7 +71,7 @@ def test_a_file_of_nothing_but_comments_changes_nothing(tmp_path: Path) -> None:
     assert load_settings(written(tmp_path, b"# later\n"), environ={}) == load_settings(environ={})
 
 
-def test_hl1_a_file_without_an_end_is_refused_and_not_read_to_it() -> None:
+def test_a_file_without_an_end_is_refused_and_not_read_to_it() -> None:
     with pytest.raises(ConfigError, match="/dev/zero has more than 1048576 bytes"):
         load_settings(Path("/dev/zero"), environ={})
 
@@ -90,7 +90,7 @@ def test_an_unknown_variable_is_an_error_that_suggests_the_nearest(name: str, fi
     assert fix in str(raised.value)
 
 
-def test_hl5_a_path_that_leads_nowhere_is_refused(tmp_path: Path) -> None:
+def test_a_path_that_leads_nowhere_is_refused(tmp_path: Path) -> None:
     loop = tmp_path / "loop"
     loop.symlink_to(loop)
     for path in (tmp_path / "nothing.toml", loop, tmp_path):

@@ -502,7 +502,7 @@ async def test_a_creds_file_logs_in_and_what_is_none_is_refused(broker: NatsBrok
     [({"ended_days": 1}, "expired"), ({"address": "127.0.0.2"}, "mismatch")],
     ids=["expired", "wrong host"],
 )
-async def test_hl3_a_certificate_that_ended_or_names_another_host_is_refused(
+async def test_a_certificate_that_ended_or_names_another_host_is_refused(
     tmp_path: Path, changes: dict[str, Any], because: str
 ) -> None:
     authority = write_pair(tmp_path, "authority")

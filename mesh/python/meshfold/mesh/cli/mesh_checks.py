@@ -16,6 +16,7 @@ from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.flow_totals import behind_text, reader_of
+from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import CLOCK_MS_MAX
 
@@ -97,7 +98,7 @@ async def inspect_mesh(node: Any) -> MeshState:
     return MeshState(
         server=session.runtime.transport.server,
         max_payload_bytes=session.runtime.transport.max_payload_bytes,
-        fenced=await _fenced(session),
+        fenced=await _fenced(session.runtime),
         answers=answers,
         store=await inspect_store(node),
         flows=(await node.query("flow"))["answers"],
@@ -110,11 +111,11 @@ async def inspect_mesh(node: Any) -> MeshState:
     )
 
 
-async def _fenced(session: Any) -> bool:
+async def _fenced(runtime: Runtime) -> bool:
     """Whether the server refuses a subscription to the inbox of another node."""
-    subject = f"{session.runtime.subjects.inbox(bytes(8))}.>"
+    subject = f"{runtime.subjects.inbox(bytes(8))}.>"
     try:
-        probe = await session.runtime.transport.subscribe(subject, lambda message: None)
+        probe = await runtime.transport.subscribe(subject, lambda message: None)
     except GrantDenied:
         return True
     await probe.close()
