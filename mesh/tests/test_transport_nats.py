@@ -25,6 +25,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
 from meshfold.mesh.broker import BrokerAccounts, EmbeddedServer, Permissions, find_server, guarded
 from meshfold.mesh.transport import Login, NatsTransport, tls_context
+from meshfold.mesh.transport.connection import Connection
 from waiting import until
 
 
@@ -343,10 +344,10 @@ def test_a_folder_others_can_read_is_closed_to_them(tmp_path: Path) -> None:
 class PlainServer:
     """A nats-server without operator mode, from a configuration of the test's own."""
 
-    def __init__(self, folder: Path, config: str) -> None:
+    def __init__(self, folder: Path, config: str, port: int = -1) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / "own.conf"
-        path.write_text(f'listen: "127.0.0.1:-1"\nports_file_dir: "{folder}"\n{config}')
+        path.write_text(f'listen: "127.0.0.1:{port}"\nports_file_dir: "{folder}"\n{config}')
         self.process = subprocess.Popen(
             guarded(find_server(), "-c", str(path)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
@@ -697,3 +698,39 @@ async def test_clients_leave_a_server_that_announces_its_shutdown_and_lose_nothi
         await until(lambda: all(numbers[-1] == number for numbers in got.values()))
         assert all(numbers == list(range(numbers[0], number + 1)) for numbers in got.values())
         assert "disconnected" not in moves.counters()
+
+
+@pytest.mark.slow
+async def test_a_client_returns_to_the_server_of_its_machine_only_when_that_has_joined_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = 'server_name: {}\ncluster {{ name: c, listen: "127.0.0.1:-1", routes: [{}] }}\n'
+    probes, reaches = list[bool](), Connection.reaches
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        own_port = free.getsockname()[1]
+
+    async def recorded(probe: Connection, other: Connection, timeout_s: float) -> bool:
+        probes.append(await reaches(probe, other, timeout_s))
+        return probes[-1]
+
+    monkeypatch.setattr(Connection, "reaches", recorded)
+    monkeypatch.setattr("meshfold.mesh.transport.nats.RETURN_S", 0.05)
+    for module in ("nats", "connection", "server_order"):
+        monkeypatch.setattr(f"meshfold.mesh.transport.{module}.is_local", lambda url: f":{own_port}" in url)
+    async with contextlib.AsyncExitStack() as stack:
+        far = PlainServer(tmp_path / "far", config.format("far", ""))
+        stack.callback(far.stop)
+        urls = f"nats://127.0.0.1:{await far.port()},nats://127.0.0.1:{own_port}"
+        client = NatsTransport(urls, name="n", inbox_prefix="_MF.n")
+        await client.connect()
+        stack.push_async_callback(client.close)
+
+        with contextlib.ExitStack() as while_alone:
+            while_alone.callback(PlainServer(tmp_path / "alone", config.format("alone", ""), own_port).stop)
+            await until(lambda: probes)
+        assert client.server["server_name"] == "far" and not any(probes)
+
+        route = f'"nats://127.0.0.1:{await far.port("cluster")}"'
+        stack.callback(PlainServer(tmp_path / "own", config.format("own", route), own_port).stop)
+        await until(lambda: client.server["server_name"] == "own")
+        assert "disconnected" not in client.counters()

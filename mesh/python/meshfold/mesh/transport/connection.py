@@ -16,7 +16,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, Tr
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
-from meshfold.mesh.transport.server_order import local_first
+from meshfold.mesh.transport.server_order import is_local, local_first
 from nats import errors
 
 __all__ = ("Connection", "Interest")
@@ -30,6 +30,7 @@ DRAIN_S = 5.0
 SERVER_MIN = (2, 12, 12)
 SERVER_BAD = ((2, 13, 0), (2, 14, 3))
 ERRORS_KEPT_MAX = 8
+PROBES = 4
 #: The status with which the server answers a request that has no subscriber.
 NO_RESPONDERS = "503"
 _SUBSCRIPTION = re.compile(r'subscription to "([^"]+)"')
@@ -101,6 +102,12 @@ class Connection:
     def connected(self) -> bool:
         """Whether messages can be sent now."""
         return bool(self.client.is_connected)
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether it is connected to a server on another machine."""
+        url = self.client.connected_url
+        return url is not None and not is_local(url.geturl())
 
     async def connect(self) -> None:
         """Connect to the first server that accepts the login.
@@ -273,6 +280,20 @@ class Connection:
                 no_responders=answer is not None,
             )
         return answer
+
+    async def reaches(self, other: Connection, timeout_s: float) -> bool:
+        """Whether a message of this connection arrives on the other one in time. Both need the same inbox prefix."""
+        subject, arrived = f"{self._inbox}.{os.urandom(8).hex()}.probe", asyncio.Event()
+        interest = Interest(other.client, other.client.listen(subject, lambda _: arrived.set()))
+        try:
+            # Repeated, because the subscription needs a moment to reach this server.
+            for _ in range(PROBES):
+                self.client.send(subject, b"", "", None)
+                with contextlib.suppress(TimeoutError):
+                    return await asyncio.wait_for(arrived.wait(), timeout_s / PROBES)
+            return False
+        finally:
+            interest.end()
 
     def _on_answer(self, message: Message) -> None:
         self._settle(message.subject, message)

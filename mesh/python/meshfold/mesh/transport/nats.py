@@ -24,6 +24,7 @@ from meshfold.core.ports import Message, MessageHandler, Subscribed, TransportEv
 from meshfold.mesh.transport.client import UNSENT_BYTES, UNSENT_BYTES_MAX
 from meshfold.mesh.transport.connection import DRAIN_S, Connection, Interest
 from meshfold.mesh.transport.login import Login, login_faults
+from meshfold.mesh.transport.server_order import is_local
 from meshfold.mesh.transport.subscription import NatsSubscription
 from meshfold.mesh.transport.validation import check_headers, check_subject
 
@@ -41,6 +42,9 @@ RETIRE_S = 10.0
 #: Seconds for a subscription, and for a message, to reach the other servers of a cluster.
 SUBSCRIPTION_SPREADS_S = 0.25
 MESSAGE_SPREADS_S = 0.05
+#: Seconds between two tries to return to the server on this machine, and for a message to pass through it.
+RETURN_S = 5.0
+PROBE_S = 1.0
 SCHEMES = ("nats", "tls")
 
 _log = logging.getLogger("meshfold.mesh.transport")
@@ -183,6 +187,8 @@ class NatsTransport:
         connection = self._connection = await self._open()
         self._emit("connected", connection.client.server_version())
         self._jobs.start(self._supervise())
+        if local := tuple(filter(is_local, self._urls)):
+            self._jobs.start(self._return_to(local))
 
     async def _open(self) -> Connection:
         """Connect with the login, or with the narrow one if the server refuses it."""
@@ -266,6 +272,36 @@ class NatsTransport:
                 self._counts["renewal_failed"] += 1
                 self._wanted.set()
             made_at = loop.time()
+
+    async def _return_to(self, local: tuple[str, ...]) -> None:
+        """Move back to the server on this machine whenever it runs, and is joined to the server in use."""
+        while True:
+            await asyncio.sleep(RETURN_S)
+            current = self._connection
+            if current is not None and current.is_remote and await self._is_joined(local, current):
+                _log.info("%s returns to the server on its own machine", self._name)
+                self._wanted.set()
+
+    async def _is_joined(self, urls: tuple[str, ...], current: Connection) -> bool:
+        def ignore(*_: object) -> None:
+            """What happens to a probe is no event of the transport."""
+
+        probe = Connection(
+            urls,
+            self._login,
+            name=self._name,
+            inbox_prefix=self._inbox_prefix,
+            emit=ignore,
+            lost=ignore,
+            ending=ignore,
+        )
+        try:
+            await probe.connect()
+            return await probe.reaches(current, PROBE_S)
+        except MeshfoldError:
+            return False
+        finally:
+            await probe.abandon()
 
     def _renewal_in_s(self) -> float | None:
         expires_s = self._connection.expires_s if self._connection is not None else None

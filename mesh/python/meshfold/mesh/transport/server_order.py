@@ -10,15 +10,16 @@ import socket
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-__all__ = ("is_own_address", "local_first")
+__all__ = ("is_local", "is_own_address", "local_first")
 
 
 def local_first(urls: Sequence[str]) -> list[str]:
     """Return the URLs in random order, but those with an address or the name of this machine first. Nothing is looked up or sent."""
-    return sorted(random.sample(urls, len(urls)), key=lambda url: not _is_local(url))
+    return sorted(random.sample(urls, len(urls)), key=lambda url: not is_local(url))
 
 
-def _is_local(url: str) -> bool:
+def is_local(url: str) -> bool:
+    """Whether a URL has an address or the name of this machine."""
     try:
         host = urlsplit(url).hostname or ""
     except ValueError:
