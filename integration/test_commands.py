@@ -292,6 +292,7 @@ def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
         ("version", ">&-", 0, ""),
         ("version", "2>&- >&- <&-", 0, ""),
         ("version", "| true", 0, ""),
+        ("--version", "| true", 0, ""),
         ("schema", "| head -c 1 >/dev/null", 0, ""),
         ("--help", "| head -n 1 >/dev/null", 0, ""),
         ("status", "| true", 0, ""),

@@ -7,7 +7,7 @@ from typing import Any
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.cli.causes import cause_lines, silent_in
-from meshfold.mesh.lineage import ASKS_MAX, EVENTS_MAX, LineageWalk
+from meshfold.mesh.lineage import ASKS_MAX, EVENTS_MAX, LineageWalk, filter_causes
 
 load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name in ("load", "mean", "alarm"))
 
@@ -26,7 +26,7 @@ async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() 
     text = "\n".join(cause_lines(tree))
     assert text.count("line/press/mean") == text.count("of 200 causes") == 3 and text.count("\n") < 24
     assert sum(len(mean["causes"]) for mean in tree["causes"]) < EVENTS_MAX
-    assert len(asked) == 1 and silent_in(tree) == {"b: too slow"} and "not retained" not in text
+    assert len(asked) == 1 and silent_in(tree) == {"b: too slow"} and "retains" not in text
 
 
 async def test_a_producer_that_is_no_member_is_not_called_a_node() -> None:
@@ -47,3 +47,17 @@ async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> No
 
     tree = await LineageWalk(graph, {}, lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=parents).id)
     assert tree["cut"] and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked
+
+
+async def test_an_unknown_cause_has_the_reason_that_applies() -> None:
+    async def ask(*_: object) -> None:
+        return None
+
+    sensor, graph = Graph(), Graph()
+    graph.flow.declare(load)
+    event = graph.publish(alarm, 1, parents=[sensor.publish(load, 1)]).id
+    walk = LineageWalk(graph, {}, lambda _: "b", ask).walk
+    forgotten, deep = await walk(event), await walk(event, depth=1)
+    hidden = filter_causes(forgotten, lambda route: "alarm" in route)
+    reasons = [list(cause_lines(tree))[-1] for tree in (forgotten, deep, hidden)]
+    assert reasons[0].endswith("retains it)") and "too deep" in reasons[1] and "not granted" in reasons[2]

@@ -9,10 +9,12 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
 from meshfold.core.query import Answer
+from meshfold.mesh.cli.ask_all import ask_status
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node.graph_queries import GRAPH_COMMANDS
 from meshfold.security import Identity
 from msgspec import convert
+from waiting import until
 
 WAIT_S = 20.0
 TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsius"))
@@ -96,3 +98,23 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
         await asyncio.gather(*waiting, return_exceptions=True)
         # Whoever was refused may ask again.
         assert await edge.query("stand", node="hub", timeout=WAIT_S) == {}
+
+
+async def test_status_is_of_the_time_after_the_wait_for_a_node_that_fails(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        answered, usual = asyncio.Event(), hub.session.responder._handler("status")
+
+        async def answer(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+            problems = ["later" if answered.is_set() else "earlier"]
+            answered.set()
+            return await usual(sender, args) | {"problems": problems}
+
+        async def fail(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+            await answered.wait()
+            raise WiringError("down")
+
+        await until(lambda: hub.session.runtime.directory.alive(edge.session.runtime.identity.tag))
+        hub.session.responder.answers("status", answer)
+        edge.session.responder.answers("status", fail)
+        found = await ask_status(operator)
+        assert found.answers["hub"]["problems"] == ["later"] and found.silent[0].startswith("edge")

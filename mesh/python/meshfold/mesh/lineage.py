@@ -43,7 +43,8 @@ class LineageWalk:
     async def walk(self, event: str, depth: int = DEPTH_MAX, budget: int = EVENTS_MAX) -> dict[str, Any]:
         """Return `{event, route, node, operator, taints, time, trace, causes[], known, cut}`.
 
-        A known event has the number of its `parents`. An unknown one has `silent` if its producer did not answer.
+        A known event has the number of its `parents`. An unknown one has `silent` if its producer did not answer,
+        and is `cut` if it is too deep to ask.
         An event of a `task` has the node that runs the task now.
 
         :param budget: the most events to visit. The causes of an event share it, so that one large window does not hide the others
@@ -102,8 +103,10 @@ class LineageWalk:
     async def _remote(self, event: str, producer: bytes, depth: int) -> dict[str, Any]:
         route = self._tasks.get(producer, self._graph).flow.route(parse_event_id(event)[2])
         unknown = unknown_event(event, "", route.text if route else None) | self._place(producer)
-        if not self._is_remote(producer) or depth <= 0:
+        if not self._is_remote(producer):
             return unknown
+        if depth <= 0:
+            return unknown | {"cut": True}
         if producer not in self._silent:
             try:
                 return await self._ask(producer, event, depth - 1) or unknown

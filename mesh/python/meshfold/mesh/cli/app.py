@@ -280,7 +280,7 @@ def doctor(
 
 @app.command()
 def version(as_json: AsJson = False) -> None:
-    """Versions of both wheels, the server and the frame format.
+    """Versions of both wheels, the server and the frame format. `meshfold --version` prints the same.
 
     Example: meshfold version --json
     """
@@ -372,6 +372,8 @@ def run() -> None:
     """Run the command line. Print expected errors as one line and exit with their code."""
     standard_streams()
     prepare()
+    if sys.argv[1:2] == ["--version"]:
+        sys.argv[1] = "version"
     try:
         code = app(standalone_mode=False)
         sys.exit(code if isinstance(code, int) else 0)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout
 from meshfold.core.model.registry import ExitCode
 
-__all__ = ("Everyone", "ask_everyone", "exit_code", "not_found", "unanswered")
+__all__ = ("Everyone", "ask_everyone", "ask_status", "exit_code", "not_found", "unanswered")
+
+ASK_AGAIN_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +22,18 @@ class Everyone:
     answers: Mapping[str, dict[str, Any]]
     silent: tuple[str, ...]
 
+    def require_answer(self) -> Everyone:
+        """Return itself.
+
+        :raises TransportTimeout: if no node answered
+        """
+        if not self.answers:
+            raise TransportTimeout(
+                "no node answered" + "".join(f"; {one}" for one in self.silent),
+                fix="try again; if it stays so, look at the log of a voter",
+            )
+        return self
+
 
 async def ask_everyone(node: Any, command: str, **args: Any) -> Everyone:
     """Send a query to all nodes that are alive.
@@ -26,12 +41,30 @@ async def ask_everyone(node: Any, command: str, **args: Any) -> Everyone:
     :raises TransportTimeout: if none answers
     """
     found = await node.query(command, **args)
-    if not found["answers"]:
-        raise TransportTimeout(
-            "no node answered" + "".join(f"; {one}" for one in found["silent"]),
-            fix="try again; if it stays so, look at the log of a voter",
-        )
-    return Everyone(found["answers"], tuple(found["silent"]))
+    return Everyone(found["answers"], tuple(found["silent"])).require_answer()
+
+
+async def ask_status(node: Any) -> Everyone:
+    """Return the current `status` of all nodes. There may be no answer at all.
+
+    A leader can change during the wait for a node that does not answer. So after such a wait, the others are asked again.
+    """
+    found = await node.query("status")
+    answers, silent = dict(found["answers"]), list(found["silent"])
+
+    async def ask_again(name: str) -> None:
+        # Not by name: that would need a voter.
+        identity = node.session.runtime.directory.lookup(bytes.fromhex(answers[name]["id"]))
+        try:
+            if identity is not None:
+                answers[name] = await node.session.requester.ask(identity, "status", {}, ASK_AGAIN_S)
+        except MeshfoldError as error:
+            del answers[name]
+            silent.append(f"{name}: {error}")
+
+    if silent:
+        await asyncio.gather(*map(ask_again, tuple(answers)))
+    return Everyone(answers, tuple(sorted(silent)))
 
 
 def not_found(what: str, silent: Iterable[str], fix: str) -> MeshfoldError:

@@ -25,8 +25,8 @@ def cause_lines(tree: Tree, indent: str = "") -> Iterator[str]:
     yield f"{indent}{tree['route'] or 'an event'} {place}{by}{_clock(tree.get('time'))}  {tree['event']}"
     indent += "  "
     if not tree["known"]:
-        why = "no answer" if tree.get("silent") else "not retained by a running node, or not granted"
-        yield f"{indent}(causes unknown: {why})"
+        yield f"{indent}(causes unknown: {_why_unknown(tree)})"
+        return
     for (route, *_), group in groupby(tree["causes"], lambda one: (one["route"], one["node"], one["known"])):
         same = list(group)
         if len(same) > SAME_MAX:
@@ -37,6 +37,15 @@ def cause_lines(tree: Tree, indent: str = "") -> Iterator[str]:
             yield from cause_lines(cause, indent)
     if tree.get("cut"):
         yield f"{indent}(followed {len(tree['causes'])} of {tree.get('parents', 'its')} causes)"
+
+
+def _why_unknown(tree: Tree) -> str:
+    if tree.get("silent"):
+        return "no answer"
+    if tree.get("cut"):
+        return "too deep; run `meshfold why` for this event"
+    # A node names no route to those who may not read it, and does not say whether it knows the event.
+    return "no node that could be asked retains it" + ("" if tree["route"] else ", or it is not granted")
 
 
 def silent_in(tree: Tree) -> set[str]:

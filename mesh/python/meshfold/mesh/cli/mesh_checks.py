@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from statistics import median_low
 from typing import Any, Final
 
 from meshfold.core.errors import GrantDenied, MeshfoldError
-from meshfold.mesh.cli.ask_all import unanswered
+from meshfold.mesh.cli.ask_all import ask_status, unanswered
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
@@ -89,19 +90,20 @@ class MeshState:
 async def inspect_mesh(node: Any) -> MeshState:
     """Collect the state of the mesh from a node."""
     session = node.session
-    await session.clock_check.compare()
     begun_ms = time.time_ns() // 1_000_000
-    answers = dict(await node.query("status"))
+    # All at once, because each of them waits for the nodes that are down.
+    everyone, catalog, flow, _ = await asyncio.gather(
+        ask_status(node), node.query("catalog"), node.query("flow"), session.clock_check.compare()
+    )
     ended_ms = time.time_ns() // 1_000_000
-    catalog = await node.query("catalog")
     rows = {row["address"]: row for doc in catalog["answers"].values() for row in doc["routes"]}
     return MeshState(
         server=session.runtime.transport.server,
         max_payload_bytes=session.runtime.transport.max_payload_bytes,
         fenced=await _fenced(session.runtime),
-        answers=answers,
+        answers={"answers": everyone.answers, "silent": everyone.silent},
         store=await inspect_store(node),
-        flows=(await node.query("flow"))["answers"],
+        flows=flow["answers"],
         asked_ms=(begun_ms, ended_ms),
         clock_offsets=dict(session.clock_check.offsets),
         routes=tuple(rows[address] for address in sorted(rows)),

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sys
 import textwrap
 from typing import Any
 
 import typer
-from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, unanswered
+from meshfold.mesh.cli.ask_all import ask_status, exit_code, unanswered
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.subjects import GROUP
@@ -30,11 +31,10 @@ def status(call: Call) -> None:
 
 
 async def _status(node: Any) -> dict[str, Any]:
-    everyone = await ask_everyone(node, "status")
-    answers = everyone.answers
+    everyone, _ = await asyncio.gather(ask_status(node), node.session.clock_check.compare())
+    answers = everyone.require_answer().answers
     voters = [voter.name for voter in node.session.runtime.voters]
     groups, wrong = groups_of(answers, voters)
-    await node.session.clock_check.compare()
     wrong += filter(None, (node.session.clock_check.problem(),))
     return {
         "mesh": node.session.runtime.context.mesh,

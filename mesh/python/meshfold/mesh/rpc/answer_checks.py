@@ -213,6 +213,7 @@ class _Queue(TypedDict):
 class _Outbox(TypedDict):
     route: str
     events: NotRequired[int]
+    unsent: NotRequired[int]
 
 
 class _Vitals(TypedDict):
