@@ -170,9 +170,11 @@ def test_watched_parts_stay_fresh_in_a_large_mesh_and_none_is_left_out() -> None
 
 def test_totals_count_the_rate_of_a_route_once() -> None:
     row = {"route": "a/b/c", "rate_hz": 10.0, "pending": 1, "dropped": {"late": 2}, "unexplained": 0}
+    row["behind_s"] = 30.0
     totals = totals_of([row | {"producer_name": name, "ended": name == "old"} for name in ("a", "b", "old")])
     assert (totals["rate_hz"], totals["pending"], totals["lost"]) == (10.0, 3, 6)
-    assert totals["producers"] == {name: {"routes": 1, "rate_hz": 5.0, "pending": 1} for name in "ab"}
+    each = {"routes": 1, "rate_hz": 5.0, "pending": 1, "behind_s": 30.0}
+    assert totals["producers"] == {"a": each, "b": each}
 
 
 async def test_why_names_the_route_of_an_event_that_is_no_longer_retained(mesh: LocalMesh) -> None:

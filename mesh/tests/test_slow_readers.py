@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
 
@@ -11,6 +12,8 @@ from meshfold.core import Schema, route, sum_
 from meshfold.mesh import Node
 from meshfold.mesh.cli.mesh_checks import backlog_check
 from meshfold.mesh.durable import DurableLog
+from meshfold.mesh.durable.entry_reader import EntryReader
+from meshfold.mesh.durable.sender import Sender
 from meshfold.mesh.local import LocalMesh
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
@@ -62,6 +65,52 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
         await store(edge, shared, [1])
         await until(lambda: ages)
     assert ages[0] >= 29
+
+
+async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_entry(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ages: list[float] = []
+    reconnected, send, stamp = asyncio.Event(), Sender._send, DurableLog.stamp
+
+    async def send_later(sender: Sender) -> None:
+        await reconnected.wait()
+        await send(sender)
+
+    monkeypatch.setattr(Sender, "_send", send_later)
+    monkeypatch.setattr("meshfold.mesh.durable.entry_reader.RECENT_MS", -1)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await hub.read(COUNTS, since="first").ready(WAIT_S)
+        hub.graph.observe(
+            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"])
+        )
+        monkeypatch.setattr(DurableLog, "stamp", lambda *args: (now := stamp(*args)) and now - (30_000 << 16))
+        for number in range(3):
+            edge.graph.publish(COUNTS, number)
+            await shared.reached("queued", WAIT_S)
+        line = f"3 batches of {COUNTS.text} still wait in the outbox of edge"
+        for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text), ("doctor",)):
+            assert line in (await command(mesh, *words)).out, words
+        reconnected.set()
+        await until(lambda: len(ages) == 3 and not shared.counters["unsent"])
+        assert min(ages[:2]) >= 29 and not (await flow_of(edge))["outboxes"]
+
+
+async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silent(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    silent, on_message = asyncio.Event(), EntryReader._on_message
+    monkeypatch.setattr(EntryReader, "_on_message", lambda *args: silent.is_set() or on_message(*args))
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await hub.read(COUNTS, since="first").ready(WAIT_S)
+        reader = hub.session.bridges.readers()[0]
+        silent.set()
+        await eventually(lambda: reader.flow("hub")[0]["behind_unknown"])
+        assert "reads the store an unknown time behind" in (await command(mesh, "audit", "flow")).out
+        silent.clear()
+        await eventually(lambda: not reader.flow("hub")[0]["behind_unknown"])
 
 
 async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:

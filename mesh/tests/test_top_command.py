@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshfold.mesh.cli.top import rows_of, unstored_of
+from meshfold.mesh.cli.top import rows_of
 
 
 def flow(**changes: Any) -> dict[str, Any]:
@@ -57,10 +57,3 @@ def test_the_first_look_and_a_restarted_node_have_no_rate() -> None:
     assert rows_of([], {}, after, 1.0)[0]["rate_hz"] == 0.0
     before = {"edge": {"bridges": [bridge("edge/host/top", 500)]}}
     assert rows_of([], before, after, 1.0)[0]["rate_hz"] == 0.0
-
-
-def test_an_outbox_is_listed_only_if_it_has_a_backlog() -> None:
-    outboxes = [{"route": "edge/host/cpu", "unsent": 12_000}, {"route": "edge/host/top", "unsent": 2}]
-    assert unstored_of({"edge": {"outboxes": outboxes}, "hub": {}}) == [
-        {"node": "edge", "route": "edge/host/cpu", "batches": 12_000}
-    ]

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from meshfold.mesh.durations import duration_text
 
-__all__ = ("behind_text", "reader_of", "refetched_text", "totals_of")
+__all__ = ("backlog_text", "backlogs_of", "behind_text", "reader_of", "refetched_text", "totals_of")
 
 #: A reader of the store that is fewer seconds behind counts as up to date.
 BEHIND_S_MIN: Final = 2.0
@@ -24,7 +24,19 @@ def reader_of(node: str, row: Mapping[str, Any]) -> str:
 def behind_text(row: Mapping[str, Any]) -> str:
     """Return how far a reader of the store is behind, such as `19 min behind`. The text is empty if it is up to date."""
     behind_s = row.get("behind_s", 0.0)
+    if row.get("behind_unknown"):
+        return "an unknown time behind"
     return f"{duration_text(int(behind_s * 1000))} behind" if behind_s >= BEHIND_S_MIN else ""
+
+
+def backlogs_of(answers: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the outboxes with a backlog, from the `flow` answers by node. No reader knows of their events yet."""
+    return [row | {"node": name} for name, answer in answers.items() for row in answer.get("outboxes", ())]
+
+
+def backlog_text(row: Mapping[str, Any]) -> str:
+    """Return a sentence about a row of `backlogs_of`."""
+    return f"{row['batches']} batches of {row['route']} still wait in the outbox of {row['node']}"
 
 
 def refetched_text(row: Mapping[str, Any]) -> str:
@@ -38,15 +50,19 @@ def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, An
     :param local: the answer's rows of readers inside the node. Their queues and losses are added
     """
     rates: dict[str, float] = {}
+    behind: defaultdict[str, float] = defaultdict(float)
     running: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for row in rows:
         rates[row["route"]] = row["rate_hz"]
         if row["producer_name"] and not row["ended"]:
             running[row["route"]][row["producer_name"]] += row["pending"]
+            behind[row["producer_name"]] = max(behind[row["producer_name"]], row.get("behind_s", 0.0))
     producers: dict[str, dict[str, float]] = {}
     for route, pending in running.items():
         for name in pending:
-            total = producers.setdefault(name, {"routes": 0, "rate_hz": 0.0, "pending": 0})
+            total = producers.setdefault(
+                name, {"routes": 0, "rate_hz": 0.0, "pending": 0, "behind_s": behind[name]}
+            )
             total["routes"] += 1
             total["rate_hz"] += rates[route] / len(pending)
             total["pending"] += pending[name]
@@ -55,6 +71,7 @@ def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, An
         "rate_hz": sum(rates.values()),
         "pending": sum(row["pending"] for row in rows) + sum(row.get("waiting", 0) for row in local),
         "behind_s": max((row.get("behind_s", 0.0) for row in rows), default=0.0),
+        "behind_unknown": any(row.get("behind_unknown") for row in rows),
         "lost": sum(n for row in (*rows, *local) for why, n in row["dropped"].items() if why not in SKIPPED)
         - sum(row.get("refetched", 0) for row in rows),
         "unknown_tail": sum(row.get("unknown_tail", 0) for row in rows),

@@ -37,7 +37,7 @@ from meshfold.mesh.cli import (
 )
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.audit import log
-from meshfold.mesh.cli.causes import cause_lines, silent_in
+from meshfold.mesh.cli.causes import cause_lines, retention_hint, silent_in
 from meshfold.mesh.cli.completion import completion, prepare
 from meshfold.mesh.cli.console.listener import listen_on
 from meshfold.mesh.cli.interrupts import exit_on_interrupt
@@ -53,7 +53,7 @@ from meshfold.mesh.cli.support import (
     say,
     standard_streams,
 )
-from meshfold.mesh.flow_totals import behind_text, refetched_text
+from meshfold.mesh.flow_totals import backlog_text, behind_text, refetched_text
 
 __all__ = ("app", "run")
 
@@ -190,7 +190,10 @@ def why(
     silent = sorted(silent_in(tree))
     url = f"{jaeger.rstrip('/')}/trace/{tree['trace']}" if jaeger and tree.get("trace") else None
     link = [f"trace, if it was sampled: {url}"] if url else []
-    call.emit({**tree, "trace_url": url}, lambda found: [*cause_lines(found), *unanswered(silent), *link])
+    call.emit(
+        {**tree, "trace_url": url},
+        lambda found: [*cause_lines(found), *retention_hint(found), *unanswered(silent), *link],
+    )
     raise typer.Exit(exit_code(silent, holds=tree["known"]))
 
 
@@ -224,6 +227,7 @@ def _flow_lines(found: dict[str, Any]) -> list[str]:
     return [
         *out,
         *(f"{_equation(row, row['depth'])}  at a local {row['kind']}{_task(row)}" for row in found["local"]),
+        *map(backlog_text, found["outboxes"]),
         f"{found['unexplained']} unexplained" + (" at the nodes that answered" if found["silent"] else ""),
         *unanswered(found["silent"]),
     ]
@@ -242,7 +246,12 @@ def _task(row: dict[str, Any]) -> str:
 
 def _life(row: dict[str, Any]) -> str:
     """Return the producer and incarnation of a row, for a route of which a reader heard several."""
-    state = " (silent)" if row.get("silent") else " (ended)" if row["ended"] else ""
+    ended = (
+        " (ended)"
+        if row.get("stopped_cleanly", True) or row["unknown_tail"]
+        else " (ended, maybe not cleanly)"
+    )
+    state = " (silent)" if row.get("silent") else ended if row["ended"] else ""
     return f"  from {row['producer_name']}, life {row['incarnation']}{state}"
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Any, Final
 
-__all__ = ("cause_lines", "silent_in")
+__all__ = ("cause_lines", "retention_hint", "silent_in")
 
 #: Of more causes of the same kind in a row, only the first and the last are printed.
 SAME_MAX: Final = 5
@@ -46,6 +46,18 @@ def _why_unknown(tree: Tree) -> str:
         return "too deep; run `meshfold why` for this event"
     # A node names no route to those who may not read it, and does not say whether it knows the event.
     return "no node that could be asked retains it" + ("" if tree["route"] else ", or it is not granted")
+
+
+def retention_hint(tree: Tree) -> list[str]:
+    """Return a line that says how to keep more causes, if some may have been forgotten."""
+    hint = "by default a route retains its last 8 events; to keep more, call graph.flow.retain(route, history=1000) at its producer"
+    return [hint] if _has_forgotten(tree) else []
+
+
+def _has_forgotten(tree: Tree) -> bool:
+    return not (tree["known"] or tree.get("silent") or tree.get("cut")) or any(
+        map(_has_forgotten, tree["causes"])
+    )
 
 
 def silent_in(tree: Tree) -> set[str]:

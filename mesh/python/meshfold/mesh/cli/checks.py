@@ -65,7 +65,7 @@ def run_checks(call: Call, monitor: str | None = None) -> list[dict[str, Any]]:
     if facts is not None:
         checks.append(monitor_check(facts))
     try:
-        found = call.run(inspect_mesh)
+        found = call.run(inspect_mesh, needs_keys=False)
     except MeshfoldError as error:
         checks.append(check("mesh", False, error.what, error.fix))
         return checks

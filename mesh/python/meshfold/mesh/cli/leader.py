@@ -45,6 +45,6 @@ def leader(
                 return found if task["leader"] is None else task
         return found
 
-    document = call.run(ask)
+    document = call.run(ask, needs_keys=False)
     call.emit(document, lines)
     raise typer.Exit(ExitCode.HOLDS if document["leader"] is not None else ExitCode.DOES_NOT_HOLD)

@@ -16,7 +16,7 @@ from meshfold.mesh.cli.ask_all import ask_status, unanswered
 from meshfold.mesh.cli.groups import groups_of, problems_of
 from meshfold.mesh.cli.store_check import inspect_store, judge_store
 from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
-from meshfold.mesh.flow_totals import behind_text, reader_of
+from meshfold.mesh.flow_totals import backlog_text, backlogs_of, behind_text, reader_of
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
 from meshfold.security import CLOCK_MS_MAX
@@ -243,8 +243,9 @@ def backlog_check(flows: Mapping[str, Any]) -> dict[str, Any]:
         f"{reader_of(name, row)} reads {row['route']} {behind_text(row)}"
         for name, answer in flows.items()
         for row in answer["routes"]
-        if row.get("behind_s", 0.0) > BACKLOG_S_MAX
+        if row.get("behind_s", 0.0) > BACKLOG_S_MAX or row.get("behind_unknown")
     )
+    behind += map(backlog_text, backlogs_of(flows))
     for name, answer in flows.items():
         rates = {row["route"]: row["rate_hz"] for row in answer["routes"]}
         behind += [
@@ -252,7 +253,7 @@ def backlog_check(flows: Mapping[str, Any]) -> dict[str, Any]:
             for row in answer.get("local", ())
             if row.get("waiting", 0) > max(WAITING_MAX, rates.get(row["route"], 0))
         ]
-    fix = "run `meshfold top --sort lag`. A reader is too slow if it is behind, has a queue or has credit 0. Otherwise look at the producer"
+    fix = "run `meshfold top --sort lag`. A reader is too slow if it is behind, has a queue or has credit 0. Otherwise look at the producer and the broker"
     return check(
         "backlog", True, "; ".join(behind[:LISTED_MAX]) or "no reader reports one", fix, warn=bool(behind)
     )

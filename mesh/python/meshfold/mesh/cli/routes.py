@@ -16,14 +16,18 @@ from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.flow_totals import behind_text, reader_of, totals_of
+from meshfold.mesh.flow_totals import backlog_text, backlogs_of, behind_text, reader_of, totals_of
 
 __all__ = ("LOAD_S", "app", "find_route")
 
 #: Schemas of a new route made by `route publish`. JSON has no bytes.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
 #: What `route show` adds to a line.
-NOTES = {"stored": " (includes repeats after an outage, which readers skip)"}
+NOTES = {
+    "published": " (in the current run of its producer)",
+    "live": " (whether a plain `node.read` gets its events)",
+    "stored": " (of all runs; an outage can add repeats, which readers skip)",
+}
 ASK_S = 3.0
 #: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
 SEARCH_BYTES_MAX = 2 * 1024 * 1024
@@ -105,7 +109,8 @@ async def _with_readers(node: Any, text: str) -> dict[str, Any]:
                 if row["route"] == found["route"]:
                     by_reader.setdefault(reader_of(name, row), []).append(row)
     readers = {name: totals_of(own, local.get(name, ())) for name, own in rows.items()}
-    return found | {"readers": readers, "silent": list(everyone.silent)}
+    outboxes = [row for row in backlogs_of(everyone.answers) if row["route"] == found["route"]]
+    return found | {"readers": readers, "outboxes": outboxes, "silent": list(everyone.silent)}
 
 
 def _route_lines(found: dict[str, Any]) -> list[str]:
@@ -119,9 +124,10 @@ def _route_lines(found: dict[str, Any]) -> list[str]:
         *(
             f"{key}: {json.dumps(value)}{NOTES.get(key, '')}"
             for key, value in found.items()
-            if key not in ("readers", "silent")
+            if key not in ("readers", "outboxes", "silent")
         ),
         *(readers or ["no reader reports events"]),
+        *map(backlog_text, found["outboxes"]),
         *unanswered(found["silent"]),
     ]
 
@@ -234,7 +240,7 @@ def purge(
 @app.command()
 @on_mesh
 def latest(call: Call, route: RouteText) -> None:
-    """The latest event of a route, by its time if several nodes publish.
+    """The latest event of a route, by its time if several nodes publish. It is one event, also if the route has many keys.
 
     Exit code 1 if there is none, or if its owner may be among the nodes that did not answer.
 
@@ -262,7 +268,8 @@ def _age(event: dict[str, Any]) -> str:
 
 
 def _line(event: dict[str, Any]) -> str:
-    return f"{event['route']} #{event['seq']} {json.dumps(event['value'])}"
+    key = "" if event.get("key") is None else f"  key {json.dumps(event['key'])}"
+    return f"{event['route']} #{event['seq']} {json.dumps(event['value'])}{key}"
 
 
 @app.command()

@@ -14,16 +14,14 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.cli.ask_all import exit_code, unanswered
 from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.cli.support import parse_duration
-from meshfold.mesh.flow_totals import behind_text, reader_of, refetched_text
+from meshfold.mesh.flow_totals import backlog_text, behind_text, reader_of, refetched_text
 
-__all__ = ("rows_of", "screen_of", "top", "unstored_of")
+__all__ = ("rows_of", "screen_of", "top")
 
 Sort = Literal["rate", "lag", "dropped", "route"]
 #: Counters that are summed over the incarnations of a producer.
 _SUMS: Final = ("published", "offered", "delivered", "pending", "unexplained", "unknown_tail")
 EVERY_S_MIN: Final = 0.2
-#: An outbox has a backlog if more batches than this wait for the broker.
-UNSENT_MAX: Final = 100
 
 
 def rows_of(
@@ -52,6 +50,7 @@ def rows_of(
         if found.get("credit") is not None:
             row["credit"] = (row["credit"] or 0) + found["credit"]
         row["lag"], row["behind_s"] = row["pending"], found.get("behind_s", 0.0)
+        row["behind_unknown"] = found.get("behind_unknown", False)
         # A reader measures the rate of the whole route, and repeats it for each producer.
         row["rate_hz"] = round(found["rate_hz"], 2)
     for found in local:
@@ -70,23 +69,6 @@ def rows_of(
                 row["lag"] = row["pending"]
                 row["rate_hz"] = round(row["rate_hz"] + max(0, moved) / seconds, 2)
     return list(rows.values())
-
-
-def unstored_of(vitals: Mapping[str, Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Return the outboxes with a backlog. Their events are in the lag of no reader, because the broker does not have them yet."""
-    return [
-        {"node": node, "route": row["route"], "batches": row["unsent"]}
-        for node, one in vitals.items()
-        for row in one.get("outboxes", ())
-        if row.get("unsent", 0) > UNSENT_MAX
-    ]
-
-
-def _unstored_lines(document: Mapping[str, Any]) -> list[str]:
-    return [
-        f"{row['batches']} batches of {row['route']} wait in the outbox of {row['node']}"
-        for row in document.get("unstored", ())
-    ]
 
 
 def _outgoing(vitals: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
@@ -110,6 +92,7 @@ def _empty(route: str, reader: str | None) -> dict[str, Any]:
         "lag": 0,
         "refetched": 0,
         "behind_s": 0.0,
+        "behind_unknown": False,
     }
 
 
@@ -151,7 +134,7 @@ class _Watch:
                 }
                 for name, one in everyone["answers"].items()
             ],
-            "unstored": unstored_of(everyone["answers"]),
+            "outboxes": flow["outboxes"],
             "unexplained": flow["unexplained"],
             "silent": sorted(
                 {one.partition(":")[0]: one for one in (*flow["silent"], *everyone["silent"])}.values()
@@ -206,7 +189,7 @@ def _cells(row: dict[str, Any]) -> tuple[str, ...]:
         row["reader"] or "(no other node)",
         f"{row['rate_hz']:.1f}",
         "-" if row["credit"] is None else str(row["credit"]),
-        behind_text(row) or str(row["lag"]),
+        "unknown" if row["behind_unknown"] else behind_text(row) or str(row["lag"]),
         dropped + refetched_text(row) + (" + unknown tail" if row["unknown_tail"] else ""),
         f"{row['latency_ms'].get('p99', 0):.2f}" if row["latency_ms"] else "-",
     )
@@ -227,7 +210,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
     ]
     return [
         *lines,
-        *_unstored_lines(document),
+        *map(backlog_text, document["outboxes"]),
         f"{document['unexplained']} unexplained"
         + (" at the nodes that answered" if document["silent"] else ""),
         *unanswered(document["silent"]),
@@ -260,9 +243,9 @@ def screen_of(document: dict[str, Any]) -> Any:
         rows.append((*first, latency, dropped, ", ".join(because)))
     unexplained = document["unexplained"]
     notes = [Text(f"{unexplained} unexplained", style="red" if unexplained else "green")]
-    if unstored := _unstored_lines(document):
-        more = f", and {len(unstored) - 1} more outboxes have a backlog" if unstored[1:] else ""
-        notes.append(Text(unstored[0] + more, style="yellow"))
+    if outboxes := document.get("outboxes"):
+        more = f" (and {len(outboxes) - 1} more outboxes)" if outboxes[1:] else ""
+        notes.append(Text(backlog_text(outboxes[0]) + more, style="yellow"))
     if silent := [one.partition(":")[0] for one in document["silent"]]:
         notes.append(Text(f"no answer from {', '.join(silent)}", style="yellow"))
     return Screen(columns, rows, notes)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from meshfold.mesh.bridge.rate import RateMeter
+from meshfold.mesh.durable.entry_reader import Lag
 from meshfold.mesh.durable.follower import StoredBatch
 from meshfold.mesh.durable.outgoing import TAP_EVENTS_MAX
 
@@ -31,6 +32,8 @@ class Account:
     #: the node that stored the newest batch; for the outputs of work it is not the producer
     sender: bytes = b""
     unknown_tail: int = 0
+    #: whether the reader has heard of a clean stop
+    stopped_cleanly: bool = False
 
     def drop(self, reason: str, count: int) -> int:
         """Count events as dropped. A negative count takes that back. Return the change."""
@@ -70,12 +73,12 @@ class Accounts:
     def ended(self, producer: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation has ended. Unless it stopped cleanly, it may have lost events that were not on its disk yet."""
         if (account := self._accounts.get((producer, incarnation))) is not None:
-            account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
+            account.unknown_tail, account.stopped_cleanly = 0 if clean else TAP_EVENTS_MAX, clean
 
-    def rows(self, reader: str, now_ns: int, behind_s: float) -> list[dict[str, Any]]:
+    def rows(self, reader: str, now_ns: int, lag: Lag) -> list[dict[str, Any]]:
         """Return the rows for the query `flow`. Before the first event there is one, without a producer.
 
-        :param behind_s: the age of the oldest entry that waits in the store. The rows do not count the events there
+        :param lag: what waits in the store. The rows do not count the events there
         """
         accounts = self._accounts or {(b"", b""): Account()}
         return [
@@ -92,7 +95,8 @@ class Accounts:
                 "pending": one.pending,
                 "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
                 "unknown_tail": one.unknown_tail,
-                "behind_s": behind_s,
+                "stopped_cleanly": one.stopped_cleanly,
+                **lag._asdict(),
                 "rate_hz": self.rate.rate_hz(now_ns),
                 "latency_ms": self.rate.latency_ms(),
             }

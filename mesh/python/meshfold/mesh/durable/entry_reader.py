@@ -23,7 +23,7 @@ from meshfold.mesh.durable.messages import Anchor, Following
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Header
 
-__all__ = ("HEARTBEAT_S", "RETRY_S", "Delivery", "EntryReader")
+__all__ = ("HEARTBEAT_S", "RETRY_S", "Delivery", "EntryReader", "Lag")
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
@@ -39,6 +39,8 @@ ELECTION_S: Final = 12.0
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
+#: Seconds without a message or a heartbeat after which a reader does not know how far it is behind.
+UNHEARD_S: Final = 2.5
 #: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time, messages left.
 _REPLY: Final = re.compile(
     r"\$JS\.ACK\.(?:[^.]+\.[^.]+\.)?[^.]+\.[^.]+\.\d+\.(\d{1,18})\.(\d{1,18})\.([0-8]?\d{1,18})\.(\d{1,20})(?:\.[^.]+)?"
@@ -61,14 +63,22 @@ class Delivery(NamedTuple):
         """Its place in the stream."""
         return Anchor(self.seq, self.time_ns)
 
-    @property
-    def written_ms(self) -> int:
-        """When its writer sealed it, in ms since 1970. After an outage that is long before it was stored."""
+    def written_ms(self, frame: int) -> int:
+        """When its writer sealed the frame at an index, in ms since 1970. After an outage that is long before it was stored."""
         stored_ms = self.time_ns // 1_000_000
         try:
-            return min(stored_ms, Header.parse(unpack(self.data)[0]).hlc >> 16)
+            return min(stored_ms, Header.parse(unpack(self.data)[frame]).hlc >> 16)
         except FrameRejected:
             return stored_ms
+
+
+class Lag(NamedTuple):
+    """How far a reader of the store is behind."""
+
+    #: how long ago its next event was written; 0 if none is known to wait
+    behind_s: float = 0.0
+    #: whether the server is silent, so that events may wait of which the reader does not know
+    behind_unknown: bool = False
 
 
 class _Consumer:
@@ -129,6 +139,7 @@ class EntryReader:
         self._arrived = asyncio.Event()
         self._silent = 0
         self._silent_max = SILENT_BEATS
+        self._heard_at = runtime.loop.time()
         #: the last message taken, until the consumer is idle
         self._last: Delivery | None = None
         #: whether nothing was stored behind the last message taken
@@ -141,18 +152,24 @@ class EntryReader:
         """Whether something has arrived that `poll` has not taken."""
         return self._consumer is not None and bool(self._consumer.queue)
 
-    def behind_s(self) -> float:
-        """Return how long ago the next message was written, or 0 if none is known to wait.
+    def lag(self, frames_left: int = 0) -> Lag:
+        """Return the age of the next frame. This compares the clocks of the writer and the server with ours.
 
-        If the next message has not arrived, the last one is used, provided that the server had more or stored it just now.
-        This compares the clocks of the writer and the server with ours.
+        If it has not arrived, the last one is used, provided that the server had more or stored it just now.
+
+        :param frames_left: frames of the last message that the caller has not worked on yet. One message can cover minutes
         """
         now_ms, last = self._runtime.clock.now_ms(), self._last
-        if last is not None and not last.left and now_ms - last.time_ns // 1_000_000 > RECENT_MS:
-            last = None
         queue = self._consumer.queue if self._consumer is not None else ()
-        oldest = next((item for item in queue if isinstance(item, Delivery)), last)
-        return 0.0 if oldest is None else round(max(0, now_ms - oldest.written_ms) / 1e3, 1)
+        if last is not None and frames_left:
+            written_ms = last.written_ms(-frames_left)
+        elif waiting := next((item for item in queue if isinstance(item, Delivery)), None):
+            written_ms = waiting.written_ms(0)
+        elif last is not None and (last.left or now_ms - last.time_ns // 1_000_000 <= RECENT_MS):
+            written_ms = last.written_ms(-1)
+        else:
+            return Lag(behind_unknown=self._runtime.loop.time() - self._heard_at > UNHEARD_S)
+        return Lag(round(max(0, now_ms - written_ms) / 1e3, 1))
 
     async def open(self) -> None:
         """Get a consumer if there is none. It tries until the broker and a voter answer.
@@ -185,6 +202,7 @@ class EntryReader:
 
     def _on_message(self, consumer: _Consumer, message: Message) -> None:
         consumer.receive(message)
+        self._heard_at = self._runtime.loop.time()
         self._arrived.set()
 
     async def next(self) -> Delivery:

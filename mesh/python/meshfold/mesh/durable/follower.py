@@ -16,7 +16,7 @@ from meshfold.core.errors import DecodeError, FrameRejected, GrantDenied, KeyMis
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.schema import rewrite_payloads
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, is_for_reader, unpack
-from meshfold.mesh.durable.entry_reader import Delivery, EntryReader
+from meshfold.mesh.durable.entry_reader import Delivery, EntryReader, Lag
 from meshfold.mesh.durable.position import TIMES, Position
 from meshfold.mesh.durable.proofs import Proofs
 from meshfold.mesh.runtime.policy_sync import PolicySync
@@ -179,6 +179,10 @@ class Follower:
     def caught_up(self) -> bool:
         """Whether nothing was stored behind the last batch when that was sent."""
         return self.entries.caught_up and not self._frames
+
+    def lag(self) -> Lag:
+        """Return how far the next batch is behind."""
+        return self.entries.lag(len(self._frames))
 
     async def next(self) -> StoredBatch:
         """Return the next batch. It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.

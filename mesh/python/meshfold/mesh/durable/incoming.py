@@ -15,6 +15,7 @@ from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, Tai
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.durable.accounts import Accounts
+from meshfold.mesh.durable.entry_reader import Lag
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.options import ReadOptions
 from meshfold.mesh.durable.position import Position
@@ -157,8 +158,8 @@ class DurableRead(Bridge):
     def flow(self, reader: str) -> list[dict[str, Any]]:
         """The accounting of the last incarnations, as far as this reader has come."""
         follower = self._follower if self._state != "closed" else None
-        behind_s = 0.0 if follower is None else follower.entries.behind_s()
-        rows = self._accounts.rows(reader, self._runtime.clock.mono_ns(), behind_s)
+        lag = Lag() if follower is None else follower.lag()
+        rows = self._accounts.rows(reader, self._runtime.clock.mono_ns(), lag)
         return [row for row in rows if row["producer"] or self._state != "closed"]
 
     @property

@@ -24,6 +24,8 @@ __all__ = ("Outbox", "Receipt")
 RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
 #: Receipts that are saved. After a restart the rows of the others are sent again.
 RECEIPTS_SAVED_MAX: Final = 4096
+#: Unsent rows are a backlog if the oldest has waited so long.
+BACKLOG_MS: Final = 2000
 
 
 class Receipt(NamedTuple):
@@ -99,6 +101,11 @@ class Outbox:
 
     def _is_recent(self, number: int) -> bool:
         return bool(self._recent) and self._recent[0].number <= number
+
+    def backlog(self, now_ms: int) -> int:
+        """Return the number of unsent rows if the oldest of them has waited long, or is only on the disk. Otherwise return 0."""
+        is_new = self._is_recent(self.sent + 1) and now_ms - self._recent[0].at_ms < BACKLOG_MS
+        return 0 if is_new else self.last - self.sent
 
     @property
     def is_full(self) -> bool:

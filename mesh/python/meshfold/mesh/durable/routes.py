@@ -140,7 +140,10 @@ class DurableRoutes:
         for output in self.committer.outputs:
             writer = output.writer if isinstance(output, DurableShare) else output
             if isinstance(writer, RouteWriter):
-                sums.setdefault(writer.route.text, Counter()).update(writer.counters, events=writer.events)
+                backlog = writer.outbox.backlog(self._runtime.clock.now_ms())
+                sums.setdefault(writer.route.text, Counter()).update(
+                    writer.counters, events=writer.events, backlog=backlog
+                )
         return [{"route": route, **counters} for route, counters in sums.items()]
 
     def merge(self, into: Route[Any], create: Callable[[], Bridge]) -> Bridge:

@@ -196,6 +196,7 @@ class NodeHandlers:
         """Answer `flow`: the accounting of every route that this node reads and whose metadata the sender may read.
 
         `local` has the readers inside this node and its tasks that have dropped events or have a backlog, such as streams and windows.
+        `outboxes` has the routes of this node with a backlog of `batches` that the broker has not stored yet.
         With `values` it has the latest values as text, for routes that the sender may open. With `only`, a text of routes and
         spaces, it may leave out the others. With `totals` it has their sums instead of the rows, and the number of `shared` routes.
         """
@@ -218,12 +219,18 @@ class NodeHandlers:
             rows += [row for row in self._with_producers(term.flow()) if may_read(row["route"])]
             local += [row | {"task": term.spec.name.text} for row in queue_rows(term.graph)]
         local = [row for row in local if (row["dropped"] or row["waiting"]) and may_read(row["route"])]
+        outboxes = [
+            {"route": row["route"], "batches": row["backlog"]}
+            for row in self._metrics.outboxes()
+            if row["backlog"] and may_read(row["route"])
+        ]
         if args.get("totals"):
             shared = sum(
                 self._may(sender, Action.META_READ, one.route.addr) for one in self._bridges.outgoing.values()
             )
-            return {"routes": [], "totals": totals_of(rows, local), "shared": shared}
-        return {"routes": rows, "local": local, "unexplained": sum(abs(row["unexplained"]) for row in rows)}
+            return {"routes": [], "totals": totals_of(rows, local), "shared": shared, "outboxes": outboxes}
+        unexplained = sum(abs(row["unexplained"]) for row in rows)
+        return {"routes": rows, "local": local, "outboxes": outboxes, "unexplained": unexplained}
 
     def _with_producers(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         newest = {(row["route"], row["producer"]): row for row in rows}

@@ -35,7 +35,8 @@ class MetricsSnapshot:
         self._receiver = receiver
         self._voter = voter
         self._failover = failover
-        self._outboxes = outboxes
+        #: returns the counters of the outboxes, with a row for each route
+        self.outboxes = outboxes
 
     def document(self, may_read: Callable[[str], bool] = lambda route: True) -> dict[str, Any]:
         """Return the document, with the routes that may be read. `may_read` gets their short form."""
@@ -58,7 +59,7 @@ class MetricsSnapshot:
             "members": list(self._member_rows()),
             "bridges": [row for row in self._bridge_rows() if may_read(row["route"])],
             "queues": [row for row in queue_rows(runtime.graph) if may_read(row["route"])],
-            "outboxes": [row for row in self._outboxes() if may_read(row["route"])],
+            "outboxes": [row for row in self.outboxes() if may_read(row["route"])],
             "work": [row for row in self._failover.figures() if may_read(row["route"])],
             "rejected": dict(runtime.refusals.rejected),
             "denials": runtime.refusals.denials,

@@ -25,6 +25,7 @@ from meshfold.mesh.config.find_mesh import find_mesh
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment import Enrolment, MemberFolder, enrol_locally
 from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.flow_totals import backlogs_of
 from meshfold.mesh.forks import check_process, register_after_fork
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.failover import STATE_BYTES
@@ -564,8 +565,9 @@ class Node:
         `unexplained`, the number of events for which this does not hold.
 
         `refetched` counts the dropped events that a live reader got later, as latest values.
-        For a reader of the store, `behind_s` is the age in seconds of the oldest entry that it has not read yet. `local[]` has the
-        readers inside the nodes that have dropped events or have a backlog, summed by route and `kind`, with the `depth` of their queues.
+        For a reader of the store, `behind_s` is the age in seconds of its next event. `behind_unknown` is true while the store is silent.
+        `local[]` has the readers inside the nodes that have dropped events or have a backlog, summed by route and `kind`, with the `depth`
+        of their queues. `outboxes[]` has the producers with a backlog of `batches` that are not stored yet.
 
         :param values: add the latest value of each route that this node may open, as a short text in `latest`
         """
@@ -599,6 +601,7 @@ class Node:
         return {
             "routes": rows,
             "local": local,
+            "outboxes": backlogs_of(answers),
             "unexplained": sum(abs(row["unexplained"]) for row in rows),
             "silent": everyone["silent"],
         }

@@ -82,6 +82,9 @@ class _Catalog(TypedDict):
     routes: list[_RouteRow]
 
 
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+
+
 class _FlowRow(TypedDict):
     route: str
     producer_name: str
@@ -96,7 +99,7 @@ class _FlowRow(TypedDict):
     unknown_tail: int
     rate_hz: float
     latency_ms: dict[str, float]
-    behind_s: NotRequired[Annotated[float, msgspec.Meta(ge=0, le=1e12)]]
+    behind_s: NotRequired[_Seconds]
     silent: NotRequired[bool]
     refetched: NotRequired[int]
 
@@ -115,6 +118,7 @@ class _Traffic(TypedDict):
     routes: int
     rate_hz: float
     pending: int
+    behind_s: NotRequired[_Seconds]
 
 
 class _Totals(_Traffic):
@@ -129,8 +133,14 @@ class _Summed(TypedDict, total=False):
     shared: int
 
 
+class _Backlog(TypedDict):
+    route: str
+    batches: int
+
+
 class _Flow(_Summed):
     routes: list[_FlowRow]
+    outboxes: NotRequired[list[_Backlog]]
     local: NotRequired[list[_LocalRow]]
 
 
@@ -213,7 +223,6 @@ class _Queue(TypedDict):
 class _Outbox(TypedDict):
     route: str
     events: NotRequired[int]
-    unsent: NotRequired[int]
 
 
 class _Vitals(TypedDict):
@@ -295,7 +304,7 @@ _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
 #: The lists of an answer whose rows are each about a route, with the field that names the route.
 _ROWS: Final[dict[str, tuple[tuple[str, str], ...]]] = {
     "catalog": (("routes", "address"),),
-    "flow": (("routes", "route"), ("local", "route")),
+    "flow": (("routes", "route"), ("local", "route"), ("outboxes", "route")),
     "vitals": (("bridges", "route"), ("queues", "route"), ("outboxes", "route")),
     "trace": (("spans", "route"),),
 }

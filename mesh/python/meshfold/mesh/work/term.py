@@ -121,11 +121,8 @@ class Term:
     def flow(self) -> list[dict[str, Any]]:
         """The accounting of the inputs in this term."""
         runtime, task = self._runtime, {"task": self.spec.name.text}
-        return [
-            row | task
-            for one in self._accounts.values()
-            for row in one.rows(runtime.name, runtime.clock.mono_ns(), self._inputs.entries.behind_s())
-        ]
+        now_ns, lag = runtime.clock.mono_ns(), self._inputs.lag()
+        return [row | task for one in self._accounts.values() for row in one.rows(runtime.name, now_ns, lag)]
 
     def _over(self) -> NotLeader:
         election = self.spec.name.election

@@ -180,7 +180,8 @@ class Survey:
     async def _totals(self, member: Identity) -> Document:
         answer = await self._requester.ask(member, "flow", {"totals": True}, ASK_S)
         # Earlier versions answer with all rows.
-        totals = (answer.get("totals") or totals_of(answer["routes"])) | {"shared": answer.get("shared")}
+        totals = answer.get("totals") or totals_of(answer["routes"])
+        totals |= {"shared": answer.get("shared"), "outboxes": answer.get("outboxes", [])}
         if _shape(totals) != _shape(self.parts.get(f"totals/{member.name}", totals)):
             for kind in ("flow", "catalog"):
                 self._schedule.expire((kind, member.name))

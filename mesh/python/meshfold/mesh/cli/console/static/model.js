@@ -38,6 +38,7 @@ function digest(reader, flow) {
       unknownTail: rows.some((row) => row.unknown_tail),
       pending: sum(rows, (row) => row.pending) + sum(local, (row) => row.waiting ?? 0),
       behind: Math.max(...rows.map((row) => row.behind_s ?? 0)),
+      behindUnknown: rows.some((row) => row.behind_unknown),
       unexplained: sum(rows, (row) => Math.abs(row.unexplained)),
     };
   });
@@ -49,6 +50,7 @@ function digest(reader, flow) {
 /** What waits for some readers: a number of events, or how far the slowest reader of the store is behind. */
 export function backlog(readings) {
   if (!readings.length) return "–";
+  if (readings.some((reading) => reading.behindUnknown)) return "unknown";
   const behind = Math.max(0, ...readings.map((reading) => reading.behind));
   return behind >= BEHIND_S_MIN ? `${duration(1000 * behind)} behind` : count(sum(readings, (reading) => reading.pending));
 }
@@ -68,7 +70,7 @@ export function freshest(mesh, route) {
 /** The links that end in a node. Only rows are checked against its grants, so totals without them do not count. */
 export const linksOf = ({ name, sources, totals }) => Object.entries(totals?.producers ?? {})
   .filter(([from]) => sources.has(from) && from !== name)
-  .map(([from, { rate_hz, pending }]) => ({ from, to: name, rate: rate_hz, pending, routes: sources.get(from) }))
+  .map(([from, { rate_hz, pending, behind_s }]) => ({ from, to: name, rate: rate_hz, pending, behind: behind_s ?? 0, routes: sources.get(from) }))
   .sort((a, b) => (a.from < b.from ? -1 : 1));
 
 export function meshOf(parts) {
@@ -79,6 +81,7 @@ export function meshOf(parts) {
       name,
       status: parts[`status/${name}`],
       totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
+      outboxes: parts[`totals/${name}`]?.outboxes ?? [],
       watched: parts[`watched/${name}`] ?? NOTHING,
       site: parts[`link/${name}`],
       shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
@@ -105,7 +108,8 @@ function routesOf(mesh) {
 }
 
 /** How bad a backlog is, by the seconds that it takes to deliver it. */
-export function backlogTone({ pending, rate }) {
-  if (pending <= Math.max(1, rate)) return "good";
-  return pending <= 10 * Math.max(1, rate) ? "warn" : "bad";
+export function backlogTone({ pending, rate, behind }) {
+  const seconds = Math.max(pending / Math.max(1, rate), behind);
+  if (seconds <= 1) return "good";
+  return seconds <= 10 ? "warn" : "bad";
 }

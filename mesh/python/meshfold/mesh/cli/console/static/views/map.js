@@ -3,7 +3,7 @@ import { html, useMemo } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { Diagram } from "../diagram.js";
 import { count, href, plural, rate, sum } from "../format.js";
-import { backlogTone, linksOf } from "../model.js";
+import { backlog, backlogTone, linksOf } from "../model.js";
 import { Card, Figures, Head, Icon, SITE_TONES, age } from "../parts.js";
 
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
@@ -32,7 +32,7 @@ function line(link, shares = []) {
     tone: backlogTone(link),
     icon: plain ? "open" : known.length === link.routes.size && "access",
     href: href("routes", `${link.from} ${link.to}`),
-    about: `${link.from} to ${link.to}: ${plural(link.routes.size, "route")}${plain ? `, ${plain} in plaintext` : ""}, ${count(link.pending)} waiting`,
+    about: `${link.from} to ${link.to}: ${plural(link.routes.size, "route")}${plain ? `, ${plain} in plaintext` : ""}, waiting: ${backlog([link])}`,
   };
 }
 

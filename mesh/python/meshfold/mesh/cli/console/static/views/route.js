@@ -68,6 +68,9 @@ export function RouteView({ mesh, subject }) {
       <//>
       <${Card} title="Readers" aside=${route.readings.length > 0 && html`<span>Age of the counters: ${age(mesh, route.readings)}</span>`}>
         <${Table} columns=${READERS} rows=${route.readings} empty="No node reports events of this route." />
+        ${mesh.nodes.flatMap(({ name, outboxes }) => outboxes
+          .filter((row) => row.route === subject)
+          .map((row) => note(`${count(row.batches)} batches still wait in the outbox of ${name}.`)))}
       <//>
       ${route.owners.slice(0, 2).map((owner) => html`<${Credit} key=${owner} owner=${owner} route=${subject} />`)}
       ${route.schema && html`<${Card} title="Schema"><pre tabindex="0">${JSON.stringify(route.schema, null, 2)}</pre><//>`}
