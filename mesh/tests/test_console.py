@@ -173,7 +173,7 @@ def test_totals_count_the_rate_of_a_route_once() -> None:
     row["behind_s"] = 30.0
     totals = totals_of([row | {"producer_name": name, "ended": name == "old"} for name in ("a", "b", "old")])
     assert (totals["rate_hz"], totals["pending"], totals["lost"]) == (10.0, 3, 6)
-    each = {"routes": 1, "rate_hz": 5.0, "pending": 1, "behind_s": 30.0}
+    each = {"routes": 1, "rate_hz": 5.0, "pending": 1, "behind_s": 30.0, "behind_unknown": False}
     assert totals["producers"] == {"a": each, "b": each}
 
 

@@ -49,32 +49,37 @@ def totals_of(rows: Sequence[Mapping[str, Any]], local: Sequence[Mapping[str, An
 
     :param local: the answer's rows of readers inside the node. Their queues and losses are added
     """
-    rates: dict[str, float] = {}
-    behind: defaultdict[str, float] = defaultdict(float)
-    running: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    rates = {row["route"]: row["rate_hz"] for row in rows}
+    running: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
     for row in rows:
-        rates[row["route"]] = row["rate_hz"]
         if row["producer_name"] and not row["ended"]:
-            running[row["route"]][row["producer_name"]] += row["pending"]
-            behind[row["producer_name"]] = max(behind[row["producer_name"]], row.get("behind_s", 0.0))
-    producers: dict[str, dict[str, float]] = {}
-    for route, pending in running.items():
-        for name in pending:
-            total = producers.setdefault(
-                name, {"routes": 0, "rate_hz": 0.0, "pending": 0, "behind_s": behind[name]}
-            )
-            total["routes"] += 1
-            total["rate_hz"] += rates[route] / len(pending)
-            total["pending"] += pending[name]
+            running[row["producer_name"]].append(row)
+    routes = {name: {row["route"] for row in own} for name, own in running.items()}
+    sharing = Counter(route for own in routes.values() for route in own)
+    producers = {
+        name: {
+            "routes": len(routes[name]),
+            "rate_hz": sum(rates[route] / sharing[route] for route in sorted(routes[name])),
+            "pending": sum(row["pending"] for row in own),
+            **_worst_lag(own),
+        }
+        for name, own in running.items()
+    }
     return {
         "routes": len(rates),
         "rate_hz": sum(rates.values()),
         "pending": sum(row["pending"] for row in rows) + sum(row.get("waiting", 0) for row in local),
-        "behind_s": max((row.get("behind_s", 0.0) for row in rows), default=0.0),
-        "behind_unknown": any(row.get("behind_unknown") for row in rows),
+        **_worst_lag(rows),
         "lost": sum(n for row in (*rows, *local) for why, n in row["dropped"].items() if why not in SKIPPED)
         - sum(row.get("refetched", 0) for row in rows),
         "unknown_tail": sum(row.get("unknown_tail", 0) for row in rows),
         "unexplained": sum(abs(row["unexplained"]) for row in rows),
         "producers": producers,
+    }
+
+
+def _worst_lag(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    return {
+        "behind_s": max((row.get("behind_s", 0.0) for row in rows), default=0.0),
+        "behind_unknown": any(row.get("behind_unknown") for row in rows),
     }

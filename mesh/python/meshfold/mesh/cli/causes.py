@@ -50,7 +50,7 @@ def _why_unknown(tree: Tree) -> str:
 
 def retention_hint(tree: Tree) -> list[str]:
     """Return a line that says how to keep more causes, if some may have been forgotten."""
-    hint = "by default a route retains its last 8 events; to keep more, call graph.flow.retain(route, history=1000) at its producer"
+    hint = "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8 events; for more, call graph.flow.retain(route, history=1000)"
     return [hint] if _has_forgotten(tree) else []
 
 

@@ -24,7 +24,7 @@ __all__ = ("LOAD_S", "app", "find_route")
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
 #: What `route show` adds to a line.
 NOTES = {
-    "published": " (in the current run of its producer)",
+    "published": " (since its node started; for a task, on all nodes that have run it)",
     "live": " (whether a plain `node.read` gets its events)",
     "stored": " (of all runs; an outage can add repeats, which readers skip)",
 }

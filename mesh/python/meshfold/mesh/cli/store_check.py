@@ -59,7 +59,7 @@ def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[st
         return f"not available: {store['error']}", fix if store.get("down") else ""
     config, fixes = store.get("config", {}), list[str]()
     replicas = store.get("replicas") or (3 if server.get("cluster") else 1)
-    parts = [f"{store['routes']} durable routes survive a crash of the server"]
+    parts = [f"{store['routes']} durable routes and states of tasks survive a crash of the server"]
     if away := store.get("away"):
         parts.append(f"only {replicas - len(away)} of {replicas} replicas are left")
         # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.

@@ -47,6 +47,9 @@ function digest(reader, flow) {
   return { readings, sources };
 }
 
+/** The fields of a node's totals that `backlog` needs. */
+export const waitingOf = (totals) => ({ pending: totals.pending, behind: totals.behind_s ?? 0, behindUnknown: totals.behind_unknown });
+
 /** What waits for some readers: a number of events, or how far the slowest reader of the store is behind. */
 export function backlog(readings) {
   if (!readings.length) return "–";
@@ -70,7 +73,7 @@ export function freshest(mesh, route) {
 /** The links that end in a node. Only rows are checked against its grants, so totals without them do not count. */
 export const linksOf = ({ name, sources, totals }) => Object.entries(totals?.producers ?? {})
   .filter(([from]) => sources.has(from) && from !== name)
-  .map(([from, { rate_hz, pending, behind_s }]) => ({ from, to: name, rate: rate_hz, pending, behind: behind_s ?? 0, routes: sources.get(from) }))
+  .map(([from, traffic]) => ({ from, to: name, rate: traffic.rate_hz, ...waitingOf(traffic), routes: sources.get(from) }))
   .sort((a, b) => (a.from < b.from ? -1 : 1));
 
 export function meshOf(parts) {
@@ -108,8 +111,8 @@ function routesOf(mesh) {
 }
 
 /** How bad a backlog is, by the seconds that it takes to deliver it. */
-export function backlogTone({ pending, rate, behind }) {
-  const seconds = Math.max(pending / Math.max(1, rate), behind);
-  if (seconds <= 1) return "good";
+export function backlogTone({ pending, rate, behind, behindUnknown }) {
+  const seconds = Math.max(pending / Math.max(1, rate), behind >= BEHIND_S_MIN ? behind : 0);
+  if (seconds <= 1) return behindUnknown ? "plain" : "good";
   return seconds <= 10 ? "warn" : "bad";
 }

@@ -55,7 +55,7 @@ export function HealthView({ mesh }) {
     <//>
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>
     ${tasks.length > 0 && html`
-      <${Card} title="Work and queues"><${Table} columns=${TASKS} rows=${tasks} id=${(task) => `${task.node}/${task.work}/${task.task}`} /><//>`}
+      <${Card} title="Work and queues" aside="Counted across takeovers and restarts"><${Table} columns=${TASKS} rows=${tasks} id=${(task) => `${task.node}/${task.work}/${task.task}`} /><//>`}
     ${sites.length > 0 && html`<${Card} title="Sites"><${Table} columns=${aged(SITES, (site) => site)} rows=${sites} /><//>`}
     <${Card} title="Nodes"><${Table} columns=${aged(NODES, (node) => node.status)} rows=${mesh.nodes} empty="No node answers." /><//>`;
 }

@@ -3,7 +3,7 @@ import { html, useMemo } from "../vendor/preact.js";
 import { useWatch } from "../api.js";
 import { Diagram } from "../diagram.js";
 import { count, href, plural, rate, sum } from "../format.js";
-import { backlog, backlogTone, linksOf } from "../model.js";
+import { backlog, backlogTone, linksOf, waitingOf } from "../model.js";
 import { Card, Figures, Head, Icon, SITE_TONES, age } from "../parts.js";
 
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
@@ -67,7 +67,7 @@ export function MapView({ mesh }) {
     ["Nodes that answer", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
     ["Shared routes", count(shared)],
     ["Events delivered", rate(total("rate_hz"))],
-    ["Waiting", count(total("pending"))],
+    ["Waiting", backlog(totals.map(waitingOf))],
     ["Lost, with a reason", count(total("lost")) + (total("unknown_tail") ? " + ?" : ""), total("lost") && "warn"],
     ["Unexplained", count(total("unexplained")), total("unexplained") && "bad"],
   ];

@@ -5,7 +5,7 @@ import { duration, href, moment, plural } from "../format.js";
 import { Card, Head, Table, badge, note, routeLink, unanswered, waiting } from "../parts.js";
 
 const CAUSES_OPEN = 4;
-const FORGOTTEN = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`.";
+const FORGOTTEN = "Causes are known while an event is retained: by default the last 8 of a route. Keep more with `graph.flow.retain(route, history=10_000)`. A restart or takeover of the producer forgets them.";
 const NO_SPANS = "No node has spans of this event. Nodes record them if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, and keep only recent samples.";
 const complete = (event) => event.known && event.causes.every(complete);
 
