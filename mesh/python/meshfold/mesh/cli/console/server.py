@@ -22,6 +22,15 @@ STOP_S: Final = 6
 
 
 class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.stop = asyncio.Event()
+
+    async def main_loop(self) -> None:
+        """Wait for `stop`. Uvicorn would wake ten times a second to look. Its first tick sets the headers."""
+        await self.on_tick(0)
+        await self.stop.wait()
+
     @contextlib.contextmanager
     def capture_signals(self) -> Generator[None]:
         """Leave Ctrl-C to the command."""
@@ -51,6 +60,7 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
         log_config=None,
         access_log=False,
         server_header=False,
+        date_header=False,
         headers=list(HEADERS),
         limit_concurrency=CONNECTIONS_MAX,
         timeout_graceful_shutdown=STOP_S,
@@ -60,6 +70,6 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
     try:
         yield prefix + logins.token
     finally:
-        server.should_exit = True
+        server.stop.set()
         await serving
         await survey.close()
