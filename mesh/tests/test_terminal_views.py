@@ -21,6 +21,7 @@ ROW = {
     "unknown_tail": 0,
     "pending": 4242,
     "lag": 4242,
+    "behind_unknown": False,
     "credit": 77,
     "latency_ms": {"p50": 1.5, "p99": 31.5},
     "latest": "percent 3\x1b[2J, mark 7d21b2a1",
