@@ -100,7 +100,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
         assert await edge.query("stand", node="hub", timeout=WAIT_S) == {}
 
 
-async def test_status_is_of_the_time_after_the_wait_for_a_node_that_fails(mesh: LocalMesh) -> None:
+async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         answered, usual = asyncio.Event(), hub.session.responder._handler("status")
 

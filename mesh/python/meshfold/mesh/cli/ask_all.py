@@ -53,7 +53,7 @@ async def ask_status(node: Any) -> Everyone:
     answers, silent = dict(found["answers"]), list(found["silent"])
 
     async def ask_again(name: str) -> None:
-        # Not by name: that would need a voter.
+        # A query by name would need a voter to look the name up.
         identity = node.session.runtime.directory.lookup(bytes.fromhex(answers[name]["id"]))
         try:
             if identity is not None:

@@ -42,8 +42,9 @@ RETIRE_S = 10.0
 #: Seconds for a subscription, and for a message, to reach the other servers of a cluster.
 SUBSCRIPTION_SPREADS_S = 0.25
 MESSAGE_SPREADS_S = 0.05
-#: Seconds between two tries to return to the server on this machine, and for a message to pass through it.
+#: Seconds between two attempts to return to the server on this machine.
 RETURN_S = 5.0
+#: Seconds to wait for the test message that is sent through that server.
 PROBE_S = 1.0
 SCHEMES = ("nats", "tls")
 
@@ -274,7 +275,7 @@ class NatsTransport:
             made_at = loop.time()
 
     async def _return_to(self, local: tuple[str, ...]) -> None:
-        """Move back to the server on this machine whenever it runs, and is joined to the server in use."""
+        """Move back to the server on this machine as soon as it is in the same cluster as the server in use."""
         while True:
             await asyncio.sleep(RETURN_S)
             current = self._connection
@@ -284,7 +285,7 @@ class NatsTransport:
 
     async def _is_joined(self, urls: tuple[str, ...], current: Connection) -> bool:
         def ignore(*_: object) -> None:
-            """What happens to a probe is no event of the transport."""
+            """Listeners of the transport are not told about probes."""
 
         probe = Connection(
             urls,

@@ -27,7 +27,7 @@ class _Server(uvicorn.Server):
         self.stop = asyncio.Event()
 
     async def main_loop(self) -> None:
-        """Wait for `stop`. Uvicorn would wake ten times a second to look. Its first tick sets the headers."""
+        """Wait for `stop` instead of polling ten times a second. One call of `on_tick` is needed to set the response headers."""
         await self.on_tick(0)
         await self.stop.wait()
 
