@@ -45,6 +45,13 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "scan"
 
 
+def mark_chunks(file: Path) -> None:
+    """Put a byte into each chunk after `DATA`. A download skips a chunk of zeros if it has already written a later one."""
+    with file.open("r+b") as opened:
+        for offset in range(len(DATA), file.stat().st_size, CHUNK_BYTES):
+            os.pwrite(opened.fileno(), b"\1", offset)
+
+
 async def arrived(owner: Node, reader: Node, r: Route[bytes]) -> Event[bytes]:
     """Connect a route, and return its newest event at the reader."""
     await owner.share(r).ready(WAIT_S)
@@ -87,6 +94,7 @@ class Meter:
 async def test_over_two_hops_only_what_is_read_moves(mesh: LocalMesh, file: Path, size: int) -> None:
     """With MESHFOLD_FULL_SIZE=1, the large file is downloaded, too."""
     os.truncate(file, size)
+    mark_chunks(file)
     assert mesh.server is not None
     meter = Meter(mesh.server.port)
     async with await asyncio.start_server(meter.serve, "127.0.0.1") as proxy:
