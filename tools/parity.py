@@ -31,7 +31,9 @@ TESTS_SHOWN_MAX = 3
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 HEAD = """# Parity, row by row
 
-This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the test passed.
+This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the test passed. A row that says `not yet` is missing from Meshfold.
+
+Rows that begin with M are features of manyfold, and rows with R those of reflow.
 
 `tools/parity.py` generates this page from `docs/parity.toml` and the names of the tests.
 
@@ -53,7 +55,7 @@ class Row:
 
     key: str
     title: str
-    api: str
+    api: str = ""
     lacks: str = ""
     elsewhere: str = ""
     tests: list[Test] = field(default_factory=list[Test])

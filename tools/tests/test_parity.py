@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -68,9 +69,15 @@ def test_the_table_of_this_repository_has_every_row_once() -> None:
     keys = list(source["rows"])
     assert keys == sorted(keys, key=parity.place)
     numbers = [int(key[1:]) for key in keys if key.startswith("M")]
-    ranges = ((1, 21), (30, 42), (50, 61), (70, 80), (90, 102), (110, 118), (120, 128))
+    ranges = ((1, 21), (30, 42), (50, 61), (70, 80), (90, 102), (110, 118), (120, 128), (130, 132))
     assert numbers == [number for first, last in ranges for number in range(first, last + 1)]
-    assert len(numbers) == 88
+    assert len(numbers) == 91
+
+
+def test_the_table_accounts_for_every_template_of_reflow() -> None:
+    rows = tomllib.loads(parity.SOURCE.read_text("utf-8"))["rows"]
+    counts = [re.match(r"(\d+) (of reflow's 248 )?templates", row["title"]) for row in rows.values()]
+    assert sum(int(count[1]) for count in counts if count) == 248
 
 
 def test_the_table_is_the_one_of_these_tests() -> None:
