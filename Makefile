@@ -1,6 +1,7 @@
 # Every target works in a new clone. It first creates .venv and builds what has changed.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap up test test-slow check fix types lock docs wheels ci
+.PHONY: help bootstrap packages up test test-slow soak test-deploy lint check clippy types mypy pyright \
+	fix docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
@@ -8,47 +9,78 @@ MAKEFLAGS += --no-print-directory
 
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
+PARALLEL := -n auto --dist loadscope --no-loadscope-reorder
 ARGS ?=
 
 help:
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
 	echo 'make test             run the Rust and Python tests'
-	echo 'make test-slow        run the long tests: many processes, random faults, a browser'
-	echo 'make check            check format, lints, types, layers and generated files, without changing anything'
+	echo 'make test-slow        run the tests with many processes, a NATS cluster, namespaces, a container or a browser'
+	echo 'make soak             run chaos, kills and fuzzing'
+	echo 'make test-deploy      build the image, and test it in containers and on Kubernetes; test traces in Jaeger'
+	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
+	echo 'make check            the same, and Clippy, types and layers'
 	echo 'make fix              format the code, apply automatic fixes, and write generated files'
 	echo 'make docs             build the manual into target/site, and run the code in it'
 	echo 'make lock             update the hashed dependency lists in requirements/'
 	echo 'make wheels           build both release wheels into dist/'
 	echo 'make ci               run everything that CI runs'
 
-bootstrap:
-	tools/bootstrap.sh
+packages:
+	tools/bootstrap.sh dev
 
-up: bootstrap
+bootstrap: packages
+	tools/bootstrap.sh engine
+
+up:
+	tools/bootstrap.sh run engine
 	exec $(BIN)/meshfold up $(ARGS)
 
 test: bootstrap
-	cargo test --quiet --workspace
-	$(PYTEST) -n auto --dist loadscope --no-loadscope-reorder -m "not slow and not jaeger" $(ARGS)
+	cargo test --locked --workspace -- --quiet
+	$(PYTEST) $(PARALLEL) -m "not slow and not soak and not deploy" $(ARGS)
 
 test-slow: bootstrap
-	$(PYTEST) -n 2 --dist loadscope --no-loadscope-reorder -m slow $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "slow and not soak" $(ARGS)
 
-check: bootstrap
+soak: bootstrap
+	echo 'soak: long tests'
+	$(PYTEST) $(PARALLEL) -m soak $(ARGS)
+	echo 'soak: five minutes of chaos'
+	$(BIN)/python tools/chaos.py --minutes 5 --seed 1
+	echo 'soak: two minutes of chaos for durable routes'
+	$(BIN)/python tools/chaos.py --workload durable --servers 1 --minutes 2 --seed 5457
+	echo 'soak: fuzzing'
+	$(BIN)/python tools/fuzz.py --quick
+
+test-deploy: bootstrap
+	tools/deploy_test.sh $(ARGS)
+
+lint: packages
 	cargo fmt --all --check
-	cargo clippy --quiet --workspace --all-targets -- -D warnings
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(MAKE) types
-	$(BIN)/lint-imports
 	$(BIN)/python tools/registry.py --check
+	$(BIN)/python tools/lock.py --check
 
-types: bootstrap
+# Its parts are independent, so `make -j2 check` takes half the time.
+check: lint clippy types bootstrap
+	$(BIN)/lint-imports
+	$(BIN)/python tools/chart_values.py --check
+
+clippy:
+	cargo clippy --locked --workspace --all-targets -- -D warnings
+
+types: pyright mypy
+
+mypy: bootstrap
 	$(BIN)/python -m mypy
 	MYPYPATH=tools:core/tests:helm/tests:mesh/tests:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools $(filter-out tools/%,$(wildcard */tests)))
 	MYPYPATH=integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
-	$(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/python -m mypy.stubtest meshfold._native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist --mypy-config-file pyproject.toml
+
+pyright: bootstrap
+	$(BIN)/pyright --pythonpath $(BIN)/python
 
 fix: bootstrap
 	$(BIN)/python tools/registry.py
@@ -67,10 +99,11 @@ docs: bootstrap
 	$(BIN)/zensical build --clean
 	$(PYTEST) tools/tests/test_docs.py
 
-lock: bootstrap
+lock: packages
 	$(BIN)/python tools/lock.py
 
-wheels: bootstrap
+wheels:
+	tools/bootstrap.sh engine
 	tools/wheels.sh dist
 
 ci:

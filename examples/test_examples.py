@@ -62,7 +62,7 @@ def marked(name: str) -> Any:
     """Mark an example that needs Jaeger: it runs only where Jaeger has been built."""
     if name in SLOW:
         return pytest.param(name, marks=pytest.mark.slow)
-    return pytest.param(name, marks=pytest.mark.jaeger) if name in NEEDS_JAEGER else name
+    return pytest.param(name, marks=pytest.mark.deploy) if name in NEEDS_JAEGER else name
 
 
 @pytest.mark.parametrize("name", [marked(name) for name in EXAMPLES])

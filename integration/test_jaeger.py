@@ -13,7 +13,7 @@ from jaeger import JaegerServer, JaegerSpan
 from machines import Machine
 from meshfold.mesh.local import LocalMesh
 
-pytestmark = [pytest.mark.jaeger, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
 
 APP = Path(__file__).with_name("tracing_app.py")
 RUN_S = 120.0

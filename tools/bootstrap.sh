@@ -1,25 +1,24 @@
 #!/usr/bin/env bash
-# Create .venv, build the Rust engine, and install both packages in editable mode. Does nothing if nothing has changed.
+# Prepare .venv: tools/bootstrap.sh STEP...  A step does nothing if its inputs have not changed since it last ran.
+#
+#   run      install the packages that Meshfold needs to run
+#   dev      install the packages of the tests and checks, too
+#   engine   build the Rust engine, and install both parts of Meshfold in editable mode
+#
 # All output goes to stderr, so that `make up --json` can write its document to stdout.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec 1>&2
 
-export PATH="$PATH:${HOME:-/root}/.cargo/bin:${HOME:-/root}/.local/bin"
-export UV_SYSTEM_CERTS=1 UV_PYTHON_DOWNLOADS=never
-stamp=.venv/.meshfold-stamp
+export PATH="$PWD/.venv/bin:$PATH:${HOME:-/root}/.cargo/bin:${HOME:-/root}/.local/bin"
+export VIRTUAL_ENV=$PWD/.venv UV_SYSTEM_CERTS=1 UV_PYTHON_DOWNLOADS=never PIP_DISABLE_PIP_VERSION_CHECK=1
 
-# A hash of all files that need a rebuild when they change. Python sources are not among them.
-fingerprint() {
-    {
-        printf '%s\0' "$PWD"
-        find core security consensus native -name '*.rs' -not -path '*/tests/*' -print0
-        printf '%s\0' Cargo.toml Cargo.lock core/Cargo.toml core/stores/Cargo.toml consensus/Cargo.toml security/Cargo.toml native/Cargo.toml \
-            pyproject.toml native/pyproject.toml hatch_build.py requirements/dev.txt
-    } | LC_ALL=C sort -z | while IFS= read -r -d '' path; do
-        if [[ -f $path ]]; then sha256sum "$path"; else printf '%s\n' "$path"; fi
-    done | sha256sum | cut -d' ' -f1
+fail() {
+    echo "bootstrap: $1"
+    exit 1
 }
+
+has_uv() { uv --version >/dev/null 2>&1; }
 
 find_python() {
     local candidate
@@ -29,35 +28,78 @@ find_python() {
             return
         fi
     done
-    echo "bootstrap: no Python 3.11 or newer found on PATH: install one, or set PYTHON to its path"
     return 1
 }
 
-wanted=$(fingerprint)
-if [[ -x .venv/bin/meshfold && -f $stamp && $(<"$stamp") == "$wanted" ]]; then
-    exit 0
-fi
-if ! command -v cargo >/dev/null; then
-    echo "bootstrap: cargo was not found: install Rust 1.90 or newer with rustup"
-    exit 1
-fi
-
-python=$(find_python)
-if command -v uv >/dev/null && uv --version >/dev/null 2>&1; then
-    echo "bootstrap: installing with uv (the first build of the Rust engine takes a minute or two)"
-    [[ -x .venv/bin/python ]] || uv venv --quiet --clear --python "$python" .venv
-    uv pip install --quiet --python .venv --require-hashes -r requirements/dev.txt
-    # Always rebuild the engine here: uv compares file times, which can go back when another commit is checked out.
-    PATH="$PWD/.venv/bin:$PATH" uv pip install --quiet --python .venv --no-deps --no-build-isolation --reinstall -e ./native -e .
-else
-    echo "bootstrap: uv was not found, installing with venv and pip"
-    if [[ ! -x .venv/bin/pip ]]; then
-        rm -rf .venv
+# A virtual environment holds its own path, so one that was moved or copied is created again.
+create_environment() {
+    local python
+    if [[ -x .venv/bin/python && $(cat .venv/stamps/place 2>/dev/null) == "$PWD" ]]; then
+        return
+    fi
+    rm -rf .venv
+    python=$(find_python) || fail "no Python 3.11 or newer found on PATH: install one, or set PYTHON to its path"
+    echo "bootstrap: creating .venv"
+    if has_uv; then
+        uv venv --quiet --python "$python" .venv
+    else
         "$python" -m venv .venv
     fi
-    export PATH="$PWD/.venv/bin:$PATH"
-    .venv/bin/pip install --quiet --disable-pip-version-check --require-hashes -r requirements/dev.txt
-    .venv/bin/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e ./native -e .
-fi
-printf '%s\n' "$wanted" >"$stamp"
-echo "bootstrap: ready"
+    mkdir .venv/stamps
+    printf '%s\n' "$PWD" >.venv/stamps/place
+}
+
+install() {
+    if has_uv; then
+        uv pip install --no-deps "$@"
+    else
+        .venv/bin/python -m pip --version >/dev/null 2>&1 || .venv/bin/python -m ensurepip
+        # Compiling every module would take most of the time. Python compiles those that it imports.
+        .venv/bin/python -m pip install --no-deps --no-compile "$@" | sed -u '/^Requirement already satisfied/d'
+    fi
+}
+
+install_list() { install --require-hashes --requirement "requirements/$1.txt"; }
+
+build_engine() {
+    local installer=()
+    command -v cargo >/dev/null || fail "cargo was not found: install Rust 1.90 or newer with rustup"
+    install_list build
+    if has_uv; then
+        installer=(--uv)
+    fi
+    maturin develop --locked --release --strip --manifest-path native/Cargo.toml ${installer[@]+"${installer[@]}"}
+    install --no-build-isolation --editable .
+}
+
+# The files that need a new build when they change. Python sources are not among them.
+engine_inputs() {
+    find core security consensus native \( -name '*.rs' -not -path '*/tests/*' -o -name Cargo.toml \) | LC_ALL=C sort
+    printf '%s\n' Cargo.toml Cargo.lock pyproject.toml native/pyproject.toml hatch_build.py requirements/build.txt
+}
+
+# step NAME MESSAGE COMMAND...: run the command, unless the files that stdin names are as they were when it last succeeded.
+step() {
+    local stamp=.venv/stamps/$1 message=$2 begun=$SECONDS fingerprint
+    shift 2
+    fingerprint=$(xargs sha256sum | sha256sum)
+    if [[ $(cat "$stamp" 2>/dev/null) == "$fingerprint" ]]; then
+        return
+    fi
+    echo "bootstrap: $message"
+    rm -f "$stamp"
+    "$@" </dev/null
+    printf '%s\n' "$fingerprint" >"$stamp"
+    echo "bootstrap: done in $((SECONDS - begun)) s"
+}
+
+(($#)) || fail "name a step: run, dev or engine"
+create_environment
+for name in "$@"; do
+    case $name in
+        run) step run "installing the packages that Meshfold needs" install_list run <<<requirements/run.txt ;;
+        dev) step dev "installing the packages of the tests and checks" install_list dev <<<requirements/dev.txt ;;
+        engine) step engine "building the engine; the first time, this takes a few minutes" build_engine < <(engine_inputs) ;;
+        *) fail "there is no step '$name': name run, dev or engine" ;;
+    esac
+done

@@ -1,17 +1,19 @@
 """Add up the results of the test stages of .ci/run: python tools/ci_summary.py FOLDER
 
-Reads every JUnit file (*.xml) and every log of cargo (*.log) in the folder. Prints each skipped test with its reason, and then
-`N passed, N failed`.
+Reads every JUnit file (*.xml) and every log of cargo (*.log) in the folder. Prints the test files that took longest, each skipped
+test with its reason, and then `N passed, N failed`.
 """
 
 from __future__ import annotations
 
 import re
 import sys
+from collections import Counter
 from pathlib import Path
 from xml.etree import ElementTree
 
 CARGO = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed; (\d+) ignored", re.MULTILINE)
+SLOWEST_FILES_SHOWN = 10
 
 
 def outcome(case: ElementTree.Element) -> str:
@@ -43,9 +45,22 @@ def count(folder: Path) -> tuple[int, int, list[str]]:
     return passed, failed, skipped
 
 
+def slowest_files(folder: Path) -> list[tuple[str, int]]:
+    """Return the test files that took longest, each with the seconds of all its tests."""
+    milliseconds: Counter[str] = Counter()
+    for path in sorted(folder.glob("*.xml")):
+        for case in ElementTree.parse(path).iter("testcase"):
+            milliseconds[case.get("classname", "")] += round(1000 * float(case.get("time", "0")))
+    return [(name, total // 1000) for name, total in milliseconds.most_common(SLOWEST_FILES_SHOWN)]
+
+
 def main(arguments: list[str]) -> int:
     """Print the summary. Returns 1 if a test failed or none ran."""
-    passed, failed, skipped = count(Path(arguments[0]))
+    folder = Path(arguments[0])
+    sys.stdout.write("slowest test files:\n")
+    for name, seconds in slowest_files(folder):
+        sys.stdout.write(f"{seconds:5} s  {name}\n")
+    passed, failed, skipped = count(folder)
     for line in skipped:
         sys.stdout.write(f"{line}\n")
     sys.stdout.write(f"skipped tests: {len(skipped)}\n{passed} passed, {failed} failed\n")

@@ -108,7 +108,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--quick", action="store_true", help=f"run each target for {QUICK_S:.0f} s, as CI does"
+        "--quick", action="store_true", help=f"run each target for {QUICK_S:.0f} s, as `make soak` does"
     )
     parser.add_argument(
         "--seconds", type=float, default=QUICK_S, help="how long to run each target, in seconds"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 Until = Callable[[Callable[[], Any], str], Any]
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
 
 ROUTE = "edge/test/number"
 #: How many events must arrive before a process is killed, and again after that.
@@ -85,6 +85,7 @@ def check_ledgers(mesh: ContainerMesh, found: dict[str, dict[str, Any]], lives: 
     return lost
 
 
+@pytest.mark.slow  # This one also runs in CI, with the checkout in place of the image.
 def test_edge_and_hub_exchange_events_that_the_broker_cannot_read(
     containers: ContainerMesh, until: Until
 ) -> None:

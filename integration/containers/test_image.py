@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 IMAGE = os.environ.get("MESHFOLD_TEST_IMAGE")
-pytestmark = pytest.mark.skipif(
-    not IMAGE, reason="MESHFOLD_TEST_IMAGE names no image: build one with tools/image.sh"
-)
+pytestmark = [
+    pytest.mark.deploy,
+    pytest.mark.skipif(not IMAGE, reason="MESHFOLD_TEST_IMAGE names no image: build one with tools/image.sh"),
+]
 
 
 def shell(engine: Any, script: str) -> str:

@@ -121,3 +121,11 @@ def test_a_test_that_ran_in_several_stages_counts_once(tmp_path: Path) -> None:
     (tmp_path / "first.xml").write_text(f"<testsuite>{skipped}</testsuite>")
     (tmp_path / "second.xml").write_text('<testsuite><testcase classname="a" name="b"/></testsuite>')
     assert ci_summary.count(tmp_path) == (1, 0, [])
+
+
+def test_summary_names_the_files_that_took_longest(tmp_path: Path) -> None:
+    (tmp_path / "a.xml").write_text(
+        '<testsuite><testcase classname="few" name="a" time="3.0"/><testcase classname="many" name="a" time="2.5"/>'
+        '<testcase classname="many" name="b" time="2.5"/></testsuite>'
+    )
+    assert ci_summary.slowest_files(tmp_path) == [("many", 5), ("few", 3)]
