@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value as Config;
 
 use crate::event::EventId;
-use crate::operator::{self, BuildError, Operator};
+use crate::operator::{self, BuildError, Operator, Upstream};
 use crate::registry::DROP_REASONS;
 use crate::value::Value;
 
@@ -104,6 +104,8 @@ pub(crate) struct Stage {
     pub(crate) timed: bool,
     /// Whether the stage gets events instead of their values.
     pub(crate) takes_events: bool,
+    /// The later stage that gets the watermark of this one.
+    pub(crate) follower: Option<usize>,
 }
 
 /// Where results go.
@@ -208,8 +210,10 @@ impl Node {
                 run,
                 timed,
                 takes_events,
+                follower: None,
             });
         }
+        pass_watermarks(&mut stages, &spec.stages);
         let known = |place: usize| {
             let unknown = || {
                 BuildError(format!(
@@ -290,6 +294,11 @@ impl Node {
         self.stages.iter().any(|stage| stage.takes_events)
     }
 
+    /// Whether a stage passes its watermark to a later one.
+    pub(crate) fn passes_watermarks(&self) -> bool {
+        self.stages.iter().any(|stage| stage.follower.is_some())
+    }
+
     /// Whether the node is an actor that consists of one callback.
     pub(crate) fn is_function_actor(&self) -> bool {
         self.stages.len() == 1 && self.foreign() == 1 && &*self.label == "actor"
@@ -321,6 +330,22 @@ impl Node {
             Run::Native(operator) => Some(operator),
             Run::Foreign(_) => None,
         }
+    }
+}
+
+/// Tell each stage where its items come from, and connect it to the stage whose watermark it wants.
+fn pass_watermarks(stages: &mut [Stage], specs: &[StageSpec]) {
+    let mut upstream = Upstream::Events;
+    for (place, spec) in specs.iter().enumerate() {
+        if let Run::Native(operator) = &mut stages[place].run
+            && operator.follow(upstream)
+            && let Upstream::Watermark(leader) = upstream
+            && let Run::Native(operator) = &mut stages[leader].run
+        {
+            operator.lead();
+            stages[leader].follower = Some(place);
+        }
+        upstream = upstream.through(place, &spec.kind, &spec.with);
     }
 }
 

@@ -187,6 +187,8 @@ impl Engine {
                             continue;
                         };
                         ok &= !node.boundary && !node.takes_events() && !nodes.contains(id);
+                        // A watermark has its place between single items.
+                        ok &= !node.passes_watermarks();
                         nodes.push(*id);
                         calls += node.foreign() + usize::from(node.sink == Sink::Host);
                         quiet &= node.timed().next().is_none();

@@ -11,7 +11,7 @@ use crate::brief::Brief;
 use crate::event::{Event, EventId};
 use crate::node::{Node, Run, Sink};
 use crate::operator::inputs::Inputs;
-use crate::operator::{Fate, Item, MAIN, Move};
+use crate::operator::{Fate, Item, MAIN, Move, WATERMARK};
 use crate::payload::Payload;
 use crate::registry::DropReason;
 use crate::value::Value;
@@ -447,6 +447,8 @@ impl Engine {
                     port: 0,
                     item,
                 });
+            } else if side == WATERMARK {
+                self.give_watermark(id, stage, item);
             } else {
                 self.give_side(id, stage, side, item);
             }
@@ -499,6 +501,19 @@ impl Engine {
             self.failures.pop_front();
         }
         self.failures.push_back((id, why));
+    }
+
+    /// Pass the watermark of a stage to the one that follows it.
+    fn give_watermark(&mut self, id: u32, stage: usize, item: Item) {
+        let node = self.nodes.get(&id);
+        if let Some(follower) = node.and_then(|node| node.stages[stage].follower) {
+            self.stack.push(Work {
+                node: id,
+                stage: follower,
+                port: WATERMARK,
+                item,
+            });
+        }
     }
 
     fn give_side(&mut self, id: u32, stage: usize, side: usize, item: Item) {

@@ -1,6 +1,9 @@
 //! `interval_join`: emits each pair of items that have the same key and event times at most `within` apart.
 //!
 //! An item is stored until no matching item can arrive in time any more. So no pair is missed.
+//!
+//! A pair has the later of its two times, whichever item arrived last. So the pairs of items that are in time are in
+//! time as well, and the watermark of the join also holds for its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,9 +13,9 @@ use serde_json::Value as Config;
 use super::ahead::Fits;
 use super::compute::Keys;
 use super::keyed::Key;
-use super::watermark::{Clock, TimeSettings, Watermark, watermark_of};
+use super::watermark::{Clock, TimeSettings, Watermark};
 use super::window::ITEMS_DEFAULT;
-use super::{BuildError, Item, Operator, Out, config, load, save};
+use super::{BuildError, Item, Operator, Out, Upstream, config, load, save};
 use crate::event::{EventId, Tag};
 use crate::registry::{DELIVERY_DROPPED, DropReason};
 use crate::value::Value;
@@ -62,6 +65,8 @@ struct Interval {
     unsafe_cross: bool,
     clock: Clock,
     items_max: usize,
+    /// Whether a later stage wants the watermark.
+    leads: bool,
     state: State,
     /// The place of each item, oldest first. This saves a search when items are removed.
     places: BTreeMap<(i64, u64), (usize, Key)>,
@@ -82,8 +87,11 @@ pub(super) fn build(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
         by: Keys::compile(&by)?,
         within,
         unsafe_cross,
-        clock: Clock::compile(&clock)?.of_ports(if clock.watermark { 1 } else { 2 }),
+        clock: Clock::compile(&clock)?
+            .spanning(within)
+            .of_ports(if clock.watermark { 1 } else { 2 }),
         items_max: items_max.max(1),
+        leads: false,
         state: State::default(),
         places: BTreeMap::new(),
     }))
@@ -137,12 +145,25 @@ impl Interval {
             self.meet(port, &key, time, &item, out);
             self.keep(port, key, time, item);
         }
+        let source = if port == 0 {
+            self.clock.source_of(id)
+        } else {
+            Some(id).filter(|_| !self.clock.watermark)
+        };
         let watermark = &mut self.state.watermark;
-        if !self.clock.watermark
+        if let Some(source) = source
             && fits == Fits::Yes
-            && watermark.advance(&self.clock, port, &id, now, time)
+            && watermark.advance(&self.clock, port, &source, now, time)
         {
-            self.forget();
+            self.advanced(now, out);
+        }
+    }
+
+    /// Act on a watermark that has advanced.
+    fn advanced(&mut self, now: i64, out: &mut Out) {
+        self.forget();
+        if let Some(at) = self.state.watermark.at().filter(|_| self.leads) {
+            out.watermark(at, now);
         }
     }
 
@@ -153,8 +174,9 @@ impl Interval {
         };
         let from = (time.saturating_sub(self.within), 0);
         let to = (time.saturating_add(self.within), u64::MAX);
-        for (_, other) in others.range(from..=to) {
+        for ((other_time, _), other) in others.range(from..=to) {
             let mut made = item.clone().made();
+            made.time = time.max(*other_time);
             made.also(other);
             let (left, right) = if port == 0 {
                 (item, other)
@@ -213,14 +235,20 @@ impl Operator for Interval {
         &["late_left", "late_right"]
     }
 
+    fn follow(&mut self, upstream: Upstream) -> bool {
+        self.clock.follow(upstream)
+    }
+
+    fn lead(&mut self) {
+        self.leads = true;
+    }
+
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         if port < 2 {
             return self.pair(port, item, out);
         }
-        let (now, time) = (item.ingest, watermark_of(&item));
-        let watermark = &mut self.state.watermark;
-        if watermark.advance(&self.clock, port, &item.id, now, time) {
-            self.forget();
+        if self.state.watermark.receive(&self.clock, port, &item) {
+            self.advanced(item.ingest, out);
         }
     }
 
@@ -232,9 +260,9 @@ impl Operator for Interval {
         self.state.watermark.deadline()
     }
 
-    fn on_time(&mut self, now: i64, _out: &mut Out) {
+    fn on_time(&mut self, now: i64, out: &mut Out) {
         if self.state.watermark.settle(&self.clock, now) {
-            self.forget();
+            self.advanced(now, out);
         }
     }
 

@@ -43,6 +43,7 @@ mod switch;
 mod take;
 pub mod tick;
 mod trail;
+mod upstream;
 mod watchdog;
 pub mod watermark;
 mod window;
@@ -54,6 +55,7 @@ pub use partition::partition_of;
 pub use probe::Probe;
 pub(crate) use scatter::NUMBERED;
 pub use trail::Trail;
+pub use upstream::Upstream;
 
 /// The configuration or the saved state of an operator is invalid. The message names the field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,6 +82,15 @@ pub trait Operator: Send {
     fn window(&self, _port: usize) -> Option<usize> {
         None
     }
+
+    /// Learn where the items of the first port come from. Called once, before any item. Returns whether the operator
+    /// wants the watermark that `Upstream::Watermark` offers. It arrives on the port `WATERMARK`.
+    fn follow(&mut self, _upstream: Upstream) -> bool {
+        false
+    }
+
+    /// Call `Out::watermark` whenever the watermark advances, because a later stage wants it.
+    fn lead(&mut self) {}
 
     /// Process one item.
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out);
@@ -199,6 +210,8 @@ pub struct Out {
 
 /// The main output.
 pub(crate) const MAIN: usize = usize::MAX;
+/// The output by which a watermark leaves a stage, and the port by which it enters a later one.
+pub(crate) const WATERMARK: usize = usize::MAX - 1;
 
 /// What happened to an item that entered by an edge.
 #[derive(Clone, Copy, Debug)]
@@ -225,6 +238,16 @@ impl Out {
     /// Pass an item to a side output, given by its index in `sides`.
     pub fn side(&mut self, side: usize, item: Item) {
         self.items.push((side, item));
+    }
+
+    /// Pass the watermark `at` to the stage that follows it, behind the items emitted so far. `now` is the steady time.
+    pub fn watermark(&mut self, at: i64, now: i64) {
+        let record = Record {
+            time: at,
+            ingest: now,
+            ..Record::default()
+        };
+        self.items.push((WATERMARK, record.into()));
     }
 
     /// Drop an item that has just arrived. Its edge counts the reason.

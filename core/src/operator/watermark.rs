@@ -5,6 +5,8 @@
 //! without a name looks like a new one after a restart. So if a new nameless producer is ahead of an older one on the
 //! same route, the older one may be its previous run. It then no longer holds the watermark back, until it sends
 //! another item.
+//!
+//! Behind a join or a window, the sources are different: see `upstream.rs`.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ahead::{Ahead, Fits};
 use super::set_back::TimeOfDay;
-use super::{BuildError, Item};
+use super::{BuildError, Item, Upstream, WATERMARK};
 use crate::event::{EventId, NAMELESS, Tag};
 use crate::expr::{Expr, Fault};
 use crate::value::Value;
@@ -21,6 +23,25 @@ use crate::value::Value;
 const SOURCES_MAX: usize = 1024;
 /// Not since this graph was created. Steady times are not part of a checkpoint, because a new run has another clock.
 const NEVER: i64 = i64::MIN;
+/// An input of a join that is behind by more than this, and silent, is not waited for. In ns of event time.
+const LAG_MAX: i64 = 60_000_000_000;
+/// The one source of all results of an earlier stage.
+const RESULTS: EventId = stand_in(0);
+/// The source of the watermark that an earlier stage passes on.
+const PASSED: EventId = stand_in(1);
+
+/// Return an id for a source that is a stage, and not a producer.
+const fn stand_in(number: u8) -> EventId {
+    EventId {
+        producer: STAGE,
+        incarnation: STAGE,
+        route: [number; 8],
+        seq: 0,
+    }
+}
+
+/// The producer in the id of a source that is a stage.
+const STAGE: Tag = [u8::MAX; 8];
 
 fn never() -> i64 {
     NEVER
@@ -50,16 +71,34 @@ pub struct TimeSettings {
     pub ahead_max: Option<i64>,
 }
 
+/// What has happened since the last item of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Standing {
+    /// Nothing.
+    Active,
+    /// It has no name, and another source without a name started on the same route.
+    Doubted,
+    /// One item of another route was far ahead of it. That item may have been dated by another clock.
+    Overtaken,
+    /// Several such items were. It does not hold the watermark back.
+    LeftBehind,
+}
+
 /// How far a source has advanced.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Progress {
     incarnation: Tag,
     time: i64,
-    /// Whether this source has no name, and another one without a name started on the same route after its last item.
-    doubted: bool,
+    standing: Standing,
     /// When the last item arrived, on the steady clock.
     #[serde(skip, default = "never")]
     seen: i64,
+}
+
+impl Progress {
+    fn is_doubted(&self) -> bool {
+        self.standing == Standing::Doubted
+    }
 }
 
 /// An input port, a producer and a route.
@@ -114,6 +153,9 @@ pub struct Clock {
     ahead_max: Option<i64>,
     /// Number of inputs that must have sent an item before there is a watermark.
     ports: usize,
+    upstream: Upstream,
+    /// With `Upstream::Mixed`: how far a silent route may be behind and still be waited for, ns.
+    lag: i64,
 }
 
 impl Clock {
@@ -127,6 +169,36 @@ impl Clock {
     pub fn of_ports(mut self, ports: usize) -> Self {
         self.ports = ports;
         self
+    }
+
+    /// Return the settings for an operator that combines items up to `span` ns apart. Behind a join, it waits no longer
+    /// than that for a silent input.
+    #[must_use]
+    pub fn spanning(mut self, span: i64) -> Self {
+        self.lag = span.min(LAG_MAX);
+        self
+    }
+
+    /// See `Operator::follow`.
+    pub fn follow(&mut self, upstream: Upstream) -> bool {
+        self.upstream = match upstream {
+            _ if self.watermark => Upstream::Events,
+            // That watermark is about other times.
+            Upstream::Watermark(_) if self.time.is_some() => Upstream::Results,
+            _ => upstream,
+        };
+        matches!(self.upstream, Upstream::Watermark(_))
+    }
+
+    /// Return the source that an item on the first port advances. None if its time does not move the watermark.
+    pub fn source_of(&self, id: EventId) -> Option<EventId> {
+        match self.upstream {
+            _ if self.watermark => None,
+            Upstream::Events | Upstream::Mixed => Some(id),
+            Upstream::Results => Some(RESULTS),
+            // With `idle`, the results take over when the watermark of the earlier stage stands still.
+            Upstream::Watermark(_) => self.idle.map(|_| RESULTS),
+        }
     }
 
     /// Compile the settings.
@@ -149,6 +221,8 @@ impl Clock {
             idle: settings.idle,
             ahead_max: settings.ahead_max,
             ports: 1,
+            upstream: Upstream::Events,
+            lag: LAG_MAX,
         })
     }
 
@@ -178,7 +252,7 @@ impl Clock {
 }
 
 /// Return the time of a watermark event: its value if that is a number, else its device time.
-pub fn watermark_of(item: &Item) -> i64 {
+fn watermark_of(item: &Item) -> i64 {
     whole(&item.value).unwrap_or(item.time)
 }
 
@@ -246,9 +320,10 @@ impl Watermark {
         match self.sources.get_mut(&key) {
             Some(source) if source.incarnation == id.incarnation => {
                 // Only the slowest source, or one that was ignored, can change the minimum.
-                let doubted = std::mem::take(&mut source.doubted);
-                changed =
-                    doubted || source.time <= self.least || source.seen.saturating_add(idle) <= now;
+                let standing = std::mem::replace(&mut source.standing, Standing::Active);
+                changed = standing != Standing::Active
+                    || source.time <= self.least
+                    || source.seen.saturating_add(idle) <= now;
                 source.time = source.time.max(time);
                 source.seen = source.seen.max(now);
             }
@@ -257,32 +332,70 @@ impl Watermark {
                 let progress = Progress {
                     incarnation: id.incarnation,
                     time,
-                    doubted: false,
+                    standing: Standing::Active,
                     seen: now,
                 };
                 if self.sources.insert(key, progress).is_none() {
                     let others = self.sources.iter_mut();
                     for (_, other) in others.filter(|(other, _)| may_be_one(&key, other)) {
-                        other.doubted = true;
+                        if other.standing != Standing::LeftBehind {
+                            other.standing = Standing::Doubted;
+                        }
                     }
                 }
             }
         }
+        if port == 0 && clock.upstream == Upstream::Mixed {
+            changed |= self.overtake(id.route, time.saturating_sub(clock.lag));
+        }
         (changed || self.until <= now) && self.settle(clock, now)
+    }
+
+    /// Take a watermark from a route or from an earlier stage. Returns whether this one advanced.
+    pub fn receive(&mut self, clock: &Clock, port: usize, item: &Item) -> bool {
+        if port != WATERMARK {
+            return self.advance(clock, port, &item.id, item.ingest, watermark_of(item));
+        }
+        // The earliest time that is still in time for the earlier stage.
+        let time = item.time.saturating_add(1);
+        self.advance(clock, 0, &PASSED, item.ingest, time)
+    }
+
+    /// Record that an item of `route` has overtaken the sources of other routes that are before `time`. Returns whether
+    /// there were any.
+    fn overtake(&mut self, route: Tag, time: i64) -> bool {
+        let mut changed = false;
+        for ((port, _, other), source) in &mut self.sources {
+            if *port != 0 || *other == route || source.time >= time {
+                continue;
+            }
+            source.standing = match source.standing {
+                Standing::Active | Standing::Doubted => Standing::Overtaken,
+                Standing::Overtaken => Standing::LeftBehind,
+                Standing::LeftBehind => continue,
+            };
+            changed = true;
+        }
+        changed
     }
 
     /// Whether a source is presumably the previous run of another one, which is already further ahead.
     fn is_over(&self, key: &Source) -> bool {
-        let Some(source) = self.sources.get(key).filter(|source| source.doubted) else {
+        let Some(source) = self.sources.get(key).filter(|source| source.is_doubted()) else {
             return false;
         };
         let mut others = self.sources.iter();
         others.any(|(other, later)| {
-            !later.doubted && later.time > source.time && may_be_one(key, other)
+            !later.is_doubted() && later.time > source.time && may_be_one(key, other)
         })
     }
 
     fn make_room(&mut self, key: &Source) {
+        if key.1 == STAGE {
+            // A loaded state may name producers instead. They would never advance again.
+            self.sources
+                .retain(|other, _| other.0 != 0 || other.1 == STAGE);
+        }
         if self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(key) {
             let oldest = self.sources.iter().min_by_key(|(_, source)| source.seen);
             let oldest = oldest.map(|(key, _)| *key);
@@ -290,12 +403,18 @@ impl Watermark {
         }
     }
 
-    /// Whether the source has sent an item in its current incarnation.
-    pub fn knows(&self, port: usize, id: &EventId) -> bool {
-        let source = self.sources.get(&(port, id.producer, id.route));
-        source.is_some_and(|source| {
-            source.incarnation == id.incarnation && source.seen != NEVER && !source.doubted
-        })
+    /// Whether further items of a source on the first port change nothing but its time.
+    pub fn is_steady(&self, clock: &Clock, id: &EventId) -> bool {
+        let source = self.sources.get(&(0, id.producer, id.route));
+        let known = source.is_some_and(|source| {
+            source.incarnation == id.incarnation
+                && source.seen != NEVER
+                && source.standing == Standing::Active
+        });
+        let mut others = self.sources.iter().filter(|(key, _)| key.2 != id.route);
+        known
+            && (clock.upstream != Upstream::Mixed
+                || others.all(|(_, other)| other.standing == Standing::LeftBehind))
     }
 
     /// Return the time that a known source must reach to advance the watermark to `mark`, if nothing else happens.
@@ -314,7 +433,8 @@ impl Watermark {
         let mut others = self.sources.iter().filter(|(key, _)| **key != own);
         let held = others.any(|(key, other)| {
             // A doubted source is ignored once the new source is further ahead.
-            let over = other.doubted && (may_be_one(&own, key) || self.is_over(key));
+            let over = other.standing == Standing::LeftBehind
+                || (other.is_doubted() && (may_be_one(&own, key) || self.is_over(key)));
             other.seen.saturating_add(idle) > now && other.time < needed && !over
         });
         let there = self.sources.get(&own)?.time >= needed;
@@ -326,7 +446,10 @@ impl Watermark {
         let (mut ports, mut port) = (0, None);
         let mut least: Option<i64> = None;
         self.until = i64::MAX;
-        let doubted = self.sources.iter().filter(|(_, source)| source.doubted);
+        let doubted = self
+            .sources
+            .iter()
+            .filter(|(_, source)| source.is_doubted());
         let over = doubted.map(|(key, _)| *key).filter(|key| self.is_over(key));
         let over: Vec<_> = over.collect();
         for (key, source) in &mut self.sources {
@@ -339,7 +462,8 @@ impl Watermark {
             let until = clock
                 .idle
                 .map_or(i64::MAX, |idle| source.seen.saturating_add(idle));
-            if (clock.idle.is_none() || until > now) && !over.contains(key) {
+            let ignored = source.standing == Standing::LeftBehind || over.contains(key);
+            if (clock.idle.is_none() || until > now) && !ignored {
                 self.until = self.until.min(until);
                 least = Some(least.map_or(source.time, |least| least.min(source.time)));
             }

@@ -105,7 +105,7 @@ pub(super) fn time(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(Windowed::<time::Windows>::new(
         frame,
         Content::compile(given.aggregate.as_ref())?,
-        Clock::compile(&given.clock)?,
+        Clock::compile(&given.clock)?.spanning(given.width.unwrap_or(i64::MAX)),
         given.items_max,
         given.keys_max,
     )))
@@ -133,7 +133,7 @@ pub(super) fn session(with: &Config) -> Result<Box<dyn Operator>, BuildError> {
     Ok(Box::new(Windowed::<session::Sessions>::new(
         given.gap,
         Content::compile(given.aggregate.as_ref())?,
-        Clock::compile(&given.clock)?,
+        Clock::compile(&given.clock)?.spanning(given.gap),
         given.items_max,
         given.keys_max,
     )))

@@ -17,8 +17,8 @@ use crate::event::Tag;
 use crate::operator::ahead::Fits;
 use crate::operator::chunk::{Chunk, Ran};
 use crate::operator::keyed::{Key, Keyed};
-use crate::operator::watermark::{Clock, Watermark, watermark_of};
-use crate::operator::{BuildError, Item, Operator, Out, load, save};
+use crate::operator::watermark::{Clock, Watermark};
+use crate::operator::{BuildError, Item, Operator, Out, Upstream, load, save};
 use crate::registry::DropReason;
 
 /// Where an item belongs.
@@ -193,9 +193,9 @@ impl<P: Panes> Windowed<P> {
             }
             Place::Nowhere => {}
         }
-        if !self.clock.watermark && fits == Fits::Yes {
+        if let Some(source) = self.clock.source_of(id).filter(|_| fits == Fits::Yes) {
             let watermark = &mut self.state.watermark;
-            watermark.advance(&self.clock, 0, &id, now, time);
+            watermark.advance(&self.clock, 0, &source, now, time);
         }
         self.sweep(now, out);
     }
@@ -302,14 +302,16 @@ impl<P: Panes> Operator for Windowed<P> {
         &["late"]
     }
 
+    fn follow(&mut self, upstream: Upstream) -> bool {
+        self.clock.follow(upstream)
+    }
+
     fn on_item(&mut self, port: usize, item: Item, out: &mut Out) {
         if port == 0 {
             return self.take_in(item, out);
         }
-        let (now, time) = (item.ingest, watermark_of(&item));
-        let watermark = &mut self.state.watermark;
-        if watermark.advance(&self.clock, port, &item.id, now, time) {
-            self.sweep(now, out);
+        if self.state.watermark.receive(&self.clock, port, &item) {
+            self.sweep(item.ingest, out);
         }
     }
 

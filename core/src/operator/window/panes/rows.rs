@@ -37,10 +37,12 @@ impl<P: Panes> Windowed<P> {
             .keys
             .get(&None)
             .is_some_and(|known| known.mark == 0);
-        if !known || !(self.clock.watermark || self.state.watermark.knows(0, &first.id)) {
+        let source = self.clock.source_of(first.id).unwrap_or(first.id);
+        if !known || !(self.clock.watermark || self.state.watermark.is_steady(&self.clock, &source))
+        {
             return Ran::Alone(1, chunk);
         }
-        let rows = self.in_time(&chunk, &first);
+        let rows = self.in_time(&chunk, &source, now);
         // For few rows this is not faster.
         if self.items + rows > self.items_max || (rows < chunk.len() && rows < ROWS_MIN) {
             return Ran::Alone(chunk.len(), chunk);
@@ -65,7 +67,7 @@ impl<P: Panes> Windowed<P> {
             None => {}
         }
         let run = Run {
-            first: first.id,
+            source,
             len: chunk.len(),
             times: chunk.times.clone(),
             common: chunk.common.ingest,
@@ -78,30 +80,30 @@ impl<P: Panes> Windowed<P> {
         self.state.order += run.len as u64;
         self.items += run.len;
         self.schedule(None);
-        Ran::Items(self.follow(&run, out), rest)
+        Ran::Items(self.advance_over(&run, out), rest)
     }
 
     /// Return how many of the first rows are in time, even if the rows before them advance the watermark.
-    fn in_time(&self, chunk: &Chunk, first: &Item) -> usize {
+    fn in_time(&self, chunk: &Chunk, source: &EventId, now: i64) -> usize {
         let (watermark, time) = (&self.state.watermark, chunk.times.get(0));
         // The source itself may have been further ahead while another one held the watermark back.
         let late = watermark.at().is_some_and(|at| time <= at)
-            || watermark.reached_at(&self.clock, 0, &first.id, first.ingest, time)
-                == Some(i64::MIN);
+            || watermark.reached_at(&self.clock, 0, source, now, time) == Some(i64::MIN);
         if late { 0 } else { in_order(chunk) }
     }
 
     /// Advance the watermark over the added rows. Returns results, each with the row that caused it.
-    fn follow(&mut self, run: &Run, out: &mut Out) -> Vec<(u32, Item)> {
+    fn advance_over(&mut self, run: &Run, out: &mut Out) -> Vec<(u32, Item)> {
         let (mut results, mut row) = (Vec::new(), 0);
         while row < run.len && !self.clock.watermark {
             let (due, now) = (self.due.first().map(|(due, _)| *due), run.ingest(row));
             let watermark = &mut self.state.watermark;
-            let at = due.and_then(|due| watermark.reached_at(&self.clock, 0, &run.first, now, due));
+            let at =
+                due.and_then(|due| watermark.reached_at(&self.clock, 0, &run.source, now, due));
             let reached = at.map_or(run.len, |at| first_from(&run.times, run.len, at));
             let until = reached.clamp(row, run.len - 1);
             let (now, time) = (run.ingest(until), run.times.get(until));
-            if watermark.advance(&self.clock, 0, &run.first, now, time) {
+            if watermark.advance(&self.clock, 0, &run.source, now, time) {
                 self.sweep(now, out);
                 let made = out.items.drain(..);
                 results.extend(made.map(|(_, item)| (run.steps.at(until), item)));
@@ -114,7 +116,7 @@ impl<P: Panes> Windowed<P> {
 
 /// What the watermark needs to know about the rows.
 struct Run {
-    first: EventId,
+    source: EventId,
     len: usize,
     times: Times,
     common: i64,
