@@ -41,6 +41,7 @@ mod adopt;
 mod bound;
 mod credit;
 mod defer;
+mod downstream;
 mod ephemeral;
 mod held;
 mod history;
@@ -61,6 +62,7 @@ mod waiting;
 
 pub use credit::{CreditRow, Lane, Spent};
 pub use defer::{DEFERRED_MAX, Waits};
+pub use downstream::Downstream;
 pub use install::Uninstallable;
 pub use mail::Mail;
 pub use newest::{KEYS_BYTES_MAX, KEYS_MAX};

@@ -34,6 +34,15 @@ pub struct Ring {
     /// Number of waiting events that are older than the reader. They are first in the queue, are counted separately,
     /// use no capacity, and are never dropped.
     replays: usize,
+    /// Number of sources that want arriving events to be kept. They wait for the reader instead.
+    keepers: usize,
+    /// Number of waiting events up to the last one that is kept. They are never dropped, and leave the whole capacity
+    /// to later events.
+    kept: usize,
+    /// Number of places that these events have in `queue`.
+    kept_places: usize,
+    /// Number of events that were taken so far.
+    taken: u64,
     capacity: usize,
     overflow: Overflow,
     /// Accept only events of this producer. None accepts all.
@@ -49,6 +58,10 @@ impl Ring {
             queue: VecDeque::new(),
             len: 0,
             replays: 0,
+            keepers: 0,
+            kept: 0,
+            kept_places: 0,
+            taken: 0,
             capacity: capacity.max(1),
             overflow,
             producer: None,
@@ -73,35 +86,58 @@ impl Ring {
         self.queue.extend(events.into_iter().map(Rows::One));
     }
 
+    /// Begin or stop to keep the events that arrive, also beyond the capacity. Only for the rule `drop_oldest`.
+    pub fn keep_arrivals(&mut self, on: bool) {
+        self.keepers = if on {
+            self.keepers + 1
+        } else {
+            self.keepers.saturating_sub(1)
+        };
+    }
+
+    /// Add events at the end.
+    #[inline]
+    fn append(&mut self, rows: Rows) {
+        self.len += rows.count();
+        self.queue.push_back(rows);
+        if self.keepers > 0 {
+            self.kept = self.len;
+            self.kept_places = self.queue.len();
+        }
+    }
+
     /// Offer an event. Returns true if the queue was empty, so that the reader must be woken.
     pub fn push(&mut self, event: Arc<Event>) -> bool {
         if self.producer.is_some_and(|only| only != event.producer) {
             return false;
         }
         let was_empty = self.queue.is_empty();
-        let beyond = if self.overflow.keeps() { BEYOND_MAX } else { 0 };
-        let full = self.waiting() >= self.capacity + beyond;
+        let full = if self.overflow.keeps() || self.keepers > 0 {
+            self.waiting() >= self.capacity + BEYOND_MAX
+        } else {
+            self.len - self.replays.max(self.kept) >= self.capacity
+        };
         let row = self.ledger.row(event.producer, event.incarnation);
         row.offered += 1;
         row.pending += 1;
         if full {
             match self.overflow {
-                Overflow::DropNewest | Overflow::Block | Overflow::Reject => {
-                    row.drop_pending(DropReason::OverflowNewest, 1);
-                    return false;
-                }
-                Overflow::DropOldest => {
-                    self.drop(self.replays, Iterator::next, DropReason::OverflowOldest);
+                Overflow::DropOldest if self.keepers == 0 => {
+                    let oldest = self.replays.max(self.kept_places);
+                    self.drop(oldest, Iterator::next, DropReason::OverflowOldest);
                 }
                 Overflow::Latest => self.drop(
                     self.queue.len() - 1,
                     Range::next_back,
                     DropReason::Coalesced,
                 ),
+                _ => {
+                    row.drop_pending(DropReason::OverflowNewest, 1);
+                    return false;
+                }
             }
         }
-        self.len += 1;
-        self.queue.push_back(Rows::One(event));
+        self.append(Rows::One(event));
         was_empty
     }
 
@@ -122,8 +158,7 @@ impl Ring {
         let row = self.ledger.row(first.producer, first.incarnation);
         row.offered += count as u64;
         row.pending += count as u64;
-        self.len += count;
-        self.queue.push_back(Rows::Many(table.clone(), 0..count));
+        self.append(Rows::Many(table.clone(), 0..count));
         was_empty
     }
 
@@ -155,9 +190,14 @@ impl Ring {
                 rows.start += max;
                 Rows::Many(table.clone(), rows.start - max..rows.start)
             }
-            _ => self.queue.pop_front()?,
+            _ => {
+                self.kept_places = self.kept_places.saturating_sub(1);
+                self.queue.pop_front()?
+            }
         };
         self.len -= taken.count();
+        self.kept = self.kept.saturating_sub(taken.count());
+        self.taken += taken.count() as u64;
         if self.replays > 0 {
             self.replays -= 1;
         } else {
@@ -239,6 +279,16 @@ impl Ring {
         self.len - self.replays
     }
 
+    /// The number of waiting events up to the last one that is kept.
+    pub fn kept(&self) -> usize {
+        self.kept
+    }
+
+    /// The number of events that were taken so far, including those that are older than the reader.
+    pub fn taken(&self) -> u64 {
+        self.taken
+    }
+
     /// The number of all waiting events.
     pub fn len(&self) -> usize {
         self.len
@@ -253,6 +303,8 @@ impl Ring {
     pub fn close(&mut self) {
         let replays = std::mem::take(&mut self.replays);
         self.len = 0;
+        self.kept = 0;
+        self.kept_places = 0;
         for rows in std::mem::take(&mut self.queue).into_iter().skip(replays) {
             let of = rows.common();
             self.ledger

@@ -76,6 +76,9 @@ pub(crate) struct Functions {
     pub(crate) stages: Vec<Vec<Function>>,
     pub(crate) sink: Option<(u32, Py<RouteBase>)>,
     pub(crate) observer: Option<Py<PyAny>>,
+    /// The name of the node and the routes that it reads, to record exceptions of the observer.
+    pub(crate) name: Box<str>,
+    pub(crate) inputs: Box<[usize]>,
 }
 
 /// How a function is called and what its result means.
@@ -206,7 +209,7 @@ impl Functions {
         value: &Value,
     ) -> PyResult<Outcome> {
         let Some(function) = function else {
-            return self.end(py, &graph.given(py, value)?);
+            return self.end(py, graph, value);
         };
         match (value, self.stages.get(function)) {
             (Value::List(sides), Some(stage)) if takes_sides(stage) => {
@@ -261,9 +264,11 @@ impl Functions {
         (first.way == CallKind::Tick).then_some(&first.call)
     }
 
-    fn end(&self, py: Python<'_>, value: &Bound<'_, PyAny>) -> PyResult<Outcome> {
+    fn end(&self, py: Python<'_>, graph: &GraphBase, value: &Value) -> PyResult<Outcome> {
+        let value = &graph.given(py, value)?;
         if let Some(observer) = &self.observer {
-            call(py, observer, slice::from_ref(value))?;
+            call(py, observer, slice::from_ref(value))
+                .inspect_err(|error| graph.observer_raised(&self.inputs, &self.name, error))?;
         }
         match &self.sink {
             Some((index, sink)) => {

@@ -17,6 +17,7 @@ use crate::alarm::Wakeup;
 use crate::callbacks::Callback;
 use crate::clock::Clock;
 use crate::deadlock::Threads;
+use crate::downstream::Raised;
 use crate::event::Event;
 use crate::fork::process;
 use crate::held::{Held, show};
@@ -47,6 +48,9 @@ pub(crate) struct State {
     pub(crate) sleepers: bool,
     /// Whether a function is called with each failure.
     pub(crate) tells: bool,
+    pub(crate) raised: Raised,
+    /// The number of turns that have ended.
+    pub(crate) turns: u64,
     pub(crate) threads: Threads,
     /// The process in which the current incarnation started.
     pub(crate) process: u64,
@@ -250,6 +254,8 @@ impl GraphBase {
                 readers: Vec::new(),
                 sleepers: false,
                 tells: false,
+                raised: Raised::default(),
+                turns: 0,
                 threads: Threads::default(),
                 process: process(),
                 spare: Spare::default(),

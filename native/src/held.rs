@@ -52,6 +52,10 @@ impl Held {
         locked(&self.notes).remove(&id)
     }
 
+    pub(crate) fn note_of(&self, py: Python<'_>, id: u32) -> Option<Py<PyAny>> {
+        locked(&self.notes).get(&id).map(|note| note.clone_ref(py))
+    }
+
     pub(crate) fn notes(&self, py: Python<'_>) -> Vec<(u32, Py<PyAny>)> {
         let notes = locked(&self.notes);
         notes

@@ -10,6 +10,7 @@ mod consensus;
 mod convert;
 mod credit;
 mod deadlock;
+mod downstream;
 mod edges;
 mod envelope;
 mod errors;
@@ -61,6 +62,10 @@ mod _native {
     use crate::credit::{room_for, when_room, window_for};
     #[pymodule_export]
     use crate::deadlock::{task_goes_on, task_waits, thread_flows};
+    #[pymodule_export]
+    use crate::downstream::{
+        keep_arrivals, notes_downstream, queue_levels, raised_count, raised_since, running_turn,
+    };
     #[pymodule_export]
     use crate::edges::{
         attach_forward, attach_observer, attach_queue, detach, edges, notes, set_note,

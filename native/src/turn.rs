@@ -250,6 +250,7 @@ impl GraphBase {
                     if let (Some(Callback::Observe(callback)), Some(route)) =
                         (callback.as_deref(), route)
                     {
+                        let tag = event.route;
                         let known = last
                             .as_ref()
                             .filter(|(inner, _)| Arc::ptr_eq(inner, &event));
@@ -263,6 +264,9 @@ impl GraphBase {
                             last = Some((event, object));
                             result
                         });
+                        if let Err(error) = &result {
+                            self.direct_observer_raised(edge, tag, error);
+                        }
                         self.note(py, edge, result, &mut interrupted);
                     }
                 }
@@ -292,6 +296,7 @@ impl GraphBase {
         mut interrupted: Option<PyErr>,
     ) -> PyResult<()> {
         state.owner = 0;
+        state.turns += 1;
         let (sleepers, due) = (std::mem::take(&mut state.sleepers), state.engine.due());
         drop(state);
         if sleepers {

@@ -70,7 +70,9 @@ class Reports:
     def __init__(self, graph: Kernel, network: str) -> None:
         self._graph = graph
         self._route = route(network, "network", "events", schema=REPORT, plane="debug", variant="debug")
-        self._queue = graph.stream(self._route, replay_latest=False, capacity=_REPORTS_MAX)
+        self._queue = graph.stream(
+            self._route, replay_latest=False, capacity=_REPORTS_MAX, overflow="drop_oldest"
+        )
         self._unreported = 0
         self._full: set[tuple[str, str]] = set()
         self._full_since = time.monotonic()

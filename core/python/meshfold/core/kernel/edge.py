@@ -64,6 +64,16 @@ class Edge(Closing):
 class Subscription(Edge):
     """An attached observer. Made by `Kernel.observe`; closing it detaches the observer."""
 
+    def __init__(self, graph: GraphBase, edge: int, note: EdgeNote | None = None) -> None:
+        super().__init__(graph, edge)
+        self._note = note
+
+    def close(self) -> None:
+        """Detach it from the route."""
+        if self._note is not None:
+            self._note.close()
+        super().close()
+
     @property
     def counters(self) -> EdgeCounters:
         """The counters of the edge. All zero after it is closed."""

@@ -2,9 +2,14 @@
 
 from meshfold._native import GraphBase, note_failure
 
-__all__ = ("report_failure",)
+__all__ = ("failure_text", "report_failure")
+
+
+def failure_text(error: Exception) -> str:
+    """Return an error as `failures()` shows it."""
+    return f"{type(error).__name__}: {error}"
 
 
 def report_failure(graph: GraphBase, edge: int, error: Exception) -> None:
     """Count a failure of something that runs outside the engine, such as a queued observer."""
-    note_failure(graph, edge, f"{type(error).__name__}: {error}")
+    note_failure(graph, edge, failure_text(error))

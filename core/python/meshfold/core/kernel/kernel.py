@@ -16,7 +16,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar, Unpack
 
 from meshfold._native import (
     NAMELESS,
@@ -30,6 +30,7 @@ from meshfold._native import (
     notes,
     on_timed,
     publish_all,
+    set_note,
 )
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
@@ -38,15 +39,18 @@ from meshfold.core.kernel.alarm import start_alarm
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
+from meshfold.core.kernel.queue_note import EdgeQueueNote
 from meshfold.core.kernel.replay import Replayed, replay
 from meshfold.core.kernel.stream import Stream
 from meshfold.core.model.arguments import check_capacity
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
 from meshfold.core.model.policy import overflow_rule
+from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route
 
 if TYPE_CHECKING:
+    from meshfold._native import Queue
     from meshfold.core.model.envelope import Envelope
     from meshfold.core.ports import Clock
 
@@ -188,7 +192,7 @@ class Kernel(GraphBase, Closing):
         *,
         replay_latest: bool = True,
         capacity: int | None = None,
-        overflow: str = "drop_oldest",
+        overflow: str | None = None,
         batch: bool = False,
         columns: bool = False,
     ) -> Subscription:
@@ -198,7 +202,8 @@ class Kernel(GraphBase, Closing):
         `columns`, and for an `async def`, events wait in a queue, and `fn` is called in order on another thread or in the
         running event loop.
 
-        An `fn` that raises does not stop the publisher or other observers. Its error is counted in `failures()`.
+        An `fn` that raises does not stop the publisher or other observers. Its error is counted in `failures()`. A named
+        reader of the store saves no position behind that event, so its next run delivers it again.
 
         >>> seen = []
         >>> with graph.observe(celsius, lambda event: seen.append(event.value)):
@@ -209,7 +214,8 @@ class Kernel(GraphBase, Closing):
 
         :param replay_latest: first call `fn` with the newest retained event of every key, oldest first
         :param capacity: how many events the queue holds
-        :param overflow: what happens when the queue is full: a rule of `Overflow`
+        :param overflow: what happens when the queue is full: a rule of `Overflow`. None: a reader of the store waits, and
+            other events replace the oldest
         :param batch: call `fn` with a list of the waiting events
         :param columns: call `fn` with the waiting events as `Columns`, up to 65,536 at a time, without an object for each
             event
@@ -228,12 +234,26 @@ class Kernel(GraphBase, Closing):
         if capacity is None:
             return Subscription(self, attach_observer(self, r, fn, name, replay_latest))
         dispatcher = Dispatcher(fn, batch=batch, columns_of=r if columns else None)
-        rule = overflow_rule(overflow)
-        queue = attach_queue(
-            self, r, name, "observer", check_capacity(capacity), rule, replay_latest, dispatcher
-        )
-        dispatcher.start(self, queue)
-        return Subscription(self, queue.edge)
+        queue, note = self._attach_queue(r, name, "observer", capacity, overflow, replay_latest, dispatcher)
+        dispatcher.start(self, queue, note)
+        return Subscription(self, queue.edge, note)
+
+    def _attach_queue(
+        self,
+        r: Route[Any],
+        name: str,
+        kind: Literal["observer", "stream"],
+        capacity: int,
+        overflow: str | None,
+        replay_latest: bool,
+        wake: Callable[[], object],
+    ) -> tuple[Queue, EdgeQueueNote]:
+        rule = None if overflow is None else overflow_rule(overflow)
+        capacity = check_capacity(capacity)
+        queue = attach_queue(self, r, name, kind, capacity, rule or Overflow.DROP_OLDEST, replay_latest, wake)
+        note = EdgeQueueNote(self, queue.edge, name, kind, capacity, rule)
+        set_note(self, queue.edge, note)
+        return queue, note
 
     def on(
         self, r: Route[T], **options: Any
@@ -261,7 +281,7 @@ class Kernel(GraphBase, Closing):
         *,
         replay_latest: bool = True,
         capacity: int = QUEUE_EVENTS,
-        overflow: str = "drop_oldest",
+        overflow: str | None = None,
     ) -> Stream[T]:
         """Return a stream of the events of a route, for `async for` or for `for event in stream.blocking(timeout)`.
 
@@ -273,15 +293,14 @@ class Kernel(GraphBase, Closing):
 
         :param replay_latest: begin with the newest retained event of every key, oldest first, whatever the capacity
         :param capacity: how many events the queue holds
-        :param overflow: what happens when the queue is full: a rule of `Overflow`. Lost events are counted
+        :param overflow: what happens when the queue is full: a rule of `Overflow`. None: a reader of the store waits, and
+            other events replace the oldest. Lost events are counted
         :raises WiringError: for an unknown overflow rule or a capacity below 1
         """
         wake = Wake()
-        rule = overflow_rule(overflow)
-        queue = attach_queue(
-            self, r, f"stream {r.text}", "stream", check_capacity(capacity), rule, replay_latest, wake
-        )
-        return Stream(self, queue, wake, r)
+        name = f"stream {r.text}"
+        queue, note = self._attach_queue(r, name, "stream", capacity, overflow, replay_latest, wake)
+        return Stream(self, queue, wake, r, note)
 
     def routes(self) -> list[Route[Any]]:
         """Return all routes that this graph knows, sorted by address.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from meshfold.core.concurrency.iteration import Blocking, Readable, Wake
 from meshfold.core.kernel.columns import Columns, check_columnar, take_columns
-from meshfold.core.kernel.edge import Subscription
+from meshfold.core.kernel.edge import EdgeNote, Subscription
 from meshfold.core.model.event import Event
 
 if TYPE_CHECKING:
@@ -25,8 +25,8 @@ class Stream(Subscription, Readable[Event[T]], Generic[T]):
     Read it with `async for event in stream` or `for event in stream.blocking(timeout)`.
     """
 
-    def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T]) -> None:
-        super().__init__(graph, queue.edge)
+    def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: EdgeNote) -> None:
+        super().__init__(graph, queue.edge, note)
         self._queue = queue
         self._route = r
         self.wake = wake

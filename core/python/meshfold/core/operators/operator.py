@@ -27,6 +27,7 @@ from meshfold.core.operators.stage import Fold
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
+    from meshfold.core.kernel.queue_note import QueueNote
     from meshfold.core.model.route import Route
 
 __all__ = ("Installed", "Operator", "folds_of", "install", "restore_operator")
@@ -41,6 +42,7 @@ class Installed(EdgeNote):
 
     :param text: the description as JSON, which takes a tenth of the memory of `spec`
     :param reader: the reader of the results, if it must be closed with the graph
+    :param queue: the queue in which the results wait for that reader
     """
 
     text: str
@@ -48,6 +50,7 @@ class Installed(EdgeNote):
     functions: Functions
     observer: Callable[[Any], Any] | None
     reader: Closing | None = None
+    queue: QueueNote | None = None
 
     @property
     def spec(self) -> dict[str, Any]:

@@ -28,11 +28,13 @@ from meshfold.core.operators.stage import (
     nanoseconds,
     whole_ns,
 )
+from meshfold.core.operators.value_queue import ValueQueue
 from meshfold.core.operators.value_stream import ValueStream
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
     from meshfold.core.concurrency.closing import Closing
+    from meshfold.core.kernel.queue_note import QueueNote
 
 __all__ = ("Pipeline",)
 
@@ -498,6 +500,11 @@ class Pipeline(Generic[T]):
         A producer without a name comes back as a new one; the earlier one stops holding the watermark back when the new one
         has overtaken it, until the earlier one publishes again.
 
+        **Behind a join.** A window takes over the watermark of an `interval_join` before it, less its own `disorder`. With
+        `event_time`, or a stage between them that delays values, it uses the latest time of the pairs. Behind `join_latest`
+        and `switch`, it does not wait for a silent route once two values of other routes were ahead of it by more than
+        `width` or `gap`, or a minute.
+
         **Late events.** A value counts in each of its windows that has not fired. It also corrects windows that fired at most
         `grace` ns ago: the corrected result has the same `time` and the next `logical_time`. If no such window is left, the
         value goes to `late` and is counted as `late`.
@@ -650,7 +657,7 @@ class Pipeline(Generic[T]):
         """Join values with equal keys whose event times are at most `within` ns apart. Each pair is emitted once.
 
         A value is late when it is more than `within + grace` ns behind the watermark. The watermark is that of `window`, over
-        both sides.
+        both sides. A pair has the later of its two times, whichever value arrived last.
 
         >>> operator = graph.pipe(celsius).interval_join(offset, 1_000, max).into(mirror)
         >>> event = graph.publish(celsius, 21.0, time=5_000, key="north")
@@ -734,11 +741,14 @@ class Pipeline(Generic[T]):
         [21, 21]
 
 
-        :param capacity: the number of results that wait for the reader. When it is full, the oldest is dropped and counted
+        :param capacity: the number of results that wait for the reader. When it is full, a reader of the store waits, and
+            other results replace the oldest, which is counted
         :raises WiringError: if a stage has invalid settings, or the capacity is below 1
         """
-        values: ValueStream[T] = ValueStream(capacity)
-        values.attach(self._install(f"{self._label} {self._source.text}", None, values.put, reader=values))
+        name = f"{self._label} {self._source.text}"
+        queue: ValueQueue[T] = ValueQueue(name, capacity)
+        values = ValueStream(queue)
+        values.attach(self._install(name, None, values.put, reader=values, queue=queue))
         return values
 
     def materialize(self, state: Route[T], *, name: str | None = None) -> Operator:
@@ -767,11 +777,12 @@ class Pipeline(Generic[T]):
         *,
         exclusive: bool = False,
         reader: Closing | None = None,
+        queue: QueueNote | None = None,
     ) -> Operator:
         plan = EngineSpec()
         plan.inputs.append({"route": plan.place(self._source), "replay": self._replay})
         for stage in self._stages:
             plan.add(stage)
         spec = plan.finish(name, self._label, sink, exclusive=exclusive)
-        number = install(self._graph, Installed(spec, tuple(plan.routes), plan.functions, observer, reader))
-        return Operator(self._graph, number)
+        installed = Installed(spec, tuple(plan.routes), plan.functions, observer, reader, queue)
+        return Operator(self._graph, install(self._graph, installed))

@@ -50,7 +50,10 @@ async def watch(
     assert isinstance(request.command, asked.Watch)
     r = answers.visible(graph, sight, request.command.route, Action.PAYLOAD_OPEN)
     rows: list[say.Row] = []
-    with graph.stream(r, replay_latest=False) as stream, contextlib.suppress(TimeoutError):
+    with (
+        graph.stream(r, replay_latest=False, overflow="drop_oldest") as stream,
+        contextlib.suppress(TimeoutError),
+    ):
         async with asyncio.timeout(min(request.deadline_ms / 1000, longest_s)):
             async for event in stream:
                 if not sight.sees(Action.PAYLOAD_OPEN, r.addr):
@@ -85,7 +88,7 @@ def _watch(features: Features, sight: Sight, command: asked.Watch, request: aske
     """Return the next events, until there are enough or none arrived within the deadline."""
     r = answers.visible(features.kernel, sight, command.route, Action.PAYLOAD_OPEN)
     rows: list[say.Row] = []
-    with features.kernel.stream(r, replay_latest=False) as stream:
+    with features.kernel.stream(r, replay_latest=False, overflow="drop_oldest") as stream:
         for event in stream.blocking(request.deadline_ms / 1000):
             if not sight.sees(Action.PAYLOAD_OPEN, r.addr):
                 break

@@ -70,7 +70,9 @@ class EmbeddedDeviceProfile:
         :param run: makes the device work for the time to be measured. It must publish at least two events
         :raises WiringError: if there are fewer than two events
         """
-        with graph.stream(route, replay_latest=False, capacity=INSPECT_EVENTS_MAX) as stream:
+        with graph.stream(
+            route, replay_latest=False, capacity=INSPECT_EVENTS_MAX, overflow="drop_oldest"
+        ) as stream:
             run()
             events = list(stream.blocking(timeout=0))
         if len(events) < 2:

@@ -65,7 +65,9 @@ class Shapes:
         :param capacity: the number of events that may wait for `side`. Lost events are counted on its edge
         :raises WiringError: if the capacity is below 1
         """
-        return self._graph.observe(source, side, replay_latest=False, capacity=capacity)
+        return self._graph.observe(
+            source, side, replay_latest=False, capacity=capacity, overflow="drop_oldest"
+        )
 
     def fan_in(
         self,

@@ -55,8 +55,10 @@ class Output(Protocol):
 class Input(Protocol):
     """A named reader with the contract `effectively_once`."""
 
-    #: whether its position is ahead of the graph
-    busy: bool
+    @property
+    def busy(self) -> bool:
+        """Whether its position is ahead of the graph, or of what its observers have finished."""
+        ...
 
     def notes(self) -> dict[str, bytes]:
         """Its position, to be written."""
@@ -168,7 +170,7 @@ class Committer:
                 self.may_read.clear()
                 self._runtime.problems.report(PROBLEM, f"durable routes wait: {error}")
             if self._torn:
-                what = "a bridge was closed in the middle of a batch, so effectively_once has stopped: restart the node"
+                what = "a bridge was closed with unfinished events, so effectively_once has stopped: restart the node"
                 self._runtime.problems.report("durable cut", what)
             for output in self.outputs:
                 output.outbox.notify()

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
+from meshfold.core.kernel.queue_note import QueueNote
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.durable.committer import Committer
+from meshfold.mesh.durable.downstream import Marks, finished_events, poll_until
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.incoming import DurableRead
@@ -25,6 +27,10 @@ __all__ = ("HistoryRead",)
 
 #: Seconds between two saved positions, and between two acknowledgements to producers.
 SAVE_S: Final = 0.1
+#: Seconds that a queue may hold the reader up without finishing an event, before that is a problem.
+STALLED_S: Final = 5.0
+#: Seconds that a closing reader waits for its observers.
+CLOSE_S: Final = 1.0
 #: An acknowledgement is tried so often, with this pause in seconds.
 ACKNOWLEDGE_ATTEMPTS: Final = 150
 ACKNOWLEDGE_S: Final = 2.0
@@ -33,6 +39,14 @@ ACKNOWLEDGED_MAX: Final = 256
 #: The first byte of a saved position says whether events behind it may have been delivered.
 _EXACT: Final = b"\0"
 _BEHIND: Final = b"\1"
+
+
+class _Proposal(NamedTuple):
+    """A position that waits to be saved, with the number and the marks of the events that were delivered before it."""
+
+    notes: dict[str, bytes]
+    delivered: int
+    marks: Marks
 
 
 class HistoryRead(DurableRead):
@@ -45,18 +59,26 @@ class HistoryRead(DurableRead):
         self._committer = committer
         self._key = f"reader/{options.key_of(route.address)}/{options.name}"
         self._in_cut = options.contract == "effectively_once"
-        self.busy = False
+        #: whether the position is ahead of the graph
+        self._ahead = False
         #: the batch that is being delivered, with the anchor and the number of frames before it
         self._partial: tuple[StoredBatch, Anchor, int] | None = None
         #: `since`, until that event was found
         self._seeking = options.since if options.since == "last" or isinstance(options.since, int) else None
         #: whether an earlier run may have delivered the next events; it ends when this one has caught up
         self._redelivers = False
-        #: a position that waits to be saved, and the events that were delivered before it
-        self._unsaved: tuple[dict[str, bytes], int] | None = None
+        self._unsaved: _Proposal | None = None
         self._moved = asyncio.Event()
         self._saved = b""
         self._was_saved = asyncio.Event()
+        #: for each queue that holds this reader up, its finished events, and since when there are so many, in ms
+        self._progress: dict[QueueNote, tuple[int, int]] = {}
+        self._held_up = f"observers of {options.key_of(route.address)}"
+
+    @property
+    def busy(self) -> bool:
+        """Whether the position is ahead of the graph, or of what its observers have finished."""
+        return self._ahead or not self._downstream.has_finished()
 
     async def _resume(self) -> Follower:
         position, store = Position(since_ns=self.options.since_ns), self._committer.store
@@ -79,7 +101,7 @@ class HistoryRead(DurableRead):
         follower = self._follower = self._follower or await self._resume()
         await self._open(follower)
         self._check_expired(follower)
-        jobs: list[asyncio.Task[None]] = []
+        jobs = [self._loop.create_task(self._watch())]
         try:
             if self.options.name is not None:
                 jobs.append(self._loop.create_task(self._acknowledge()))
@@ -108,25 +130,42 @@ class HistoryRead(DurableRead):
 
     async def _seek(self, follower: Follower) -> None:
         """Skip the events before `since`."""
-        found, since = None, self._seeking
+        since = self._seeking
+        if since is None:
+            return
+        start: StoredBatch | None = None
+        anchor = follower.position.anchor
         if isinstance(since, int):
-            while found is None or found.last_seq < since:
+            while start is None or start.last_seq < since:
                 if follower.caught_up:
                     self._working()
-                found = await follower.poll()
-        elif since is not None:
-            async for batch in follower.backlog():
-                found = batch
+                anchor = follower.position.anchor
+                start = await follower.poll()
+        else:
+            while not follower.caught_up:
+                before = follower.position.anchor
+                batch = await follower.poll()
+                if batch is not None:
+                    start = batch
+                    anchor = before
+        position = follower.position
+        if start is not None:
+            first = since if isinstance(since, int) else start.last_seq
+            start = replace(start, seen=max(start.seen, first - start.first_seq), missed=0)
+            position = position.before(anchor, start.source, start.first_seq + start.seen, start.last_seq)
+        if self.options.name is not None:
+            # Without a position, the next run would look for `since` again, and might find a later event.
+            await self._save({self._key: (_EXACT if self._in_cut else _BEHIND) + position.encode()})
         self._seeking = None
-        if found is not None:
-            first = since if isinstance(since, int) else found.last_seq
-            await self._take(replace(found, seen=max(found.seen, first - found.first_seq), missed=0))
+        if start is not None:
+            await self._take(start)
 
     async def _follow(self, follower: Follower) -> None:
         while True:
             if follower.caught_up:
                 self._redelivers = False
                 self._working()
+            await poll_until(lambda: not self._downstream.full())
             if self._in_cut:
                 await self._committer.may_read.wait()
             anchor = follower.position.anchor
@@ -138,7 +177,7 @@ class HistoryRead(DurableRead):
 
     async def _take(self, batch: StoredBatch) -> None:
         # It stays set after an error, so that no position behind this batch is saved.
-        self.busy = self._partial is None
+        self._ahead = self._partial is None
         taints = [Taint.DELIVERY_DUPLICATED] if self._redelivers else []
         if batch.missed:
             self._drop(batch, await self._why_missing(batch), batch.missed)
@@ -146,7 +185,8 @@ class HistoryRead(DurableRead):
             self._drop(batch, "link_loss", -batch.count)
             taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
         await self._deliver(batch, batch.seen, taints)
-        self.busy, self._partial = False, None
+        self._ahead = False
+        self._partial = None
         if self._in_cut:
             self._committer.delivered(batch.count)
         elif self.options.name is not None and self._unsaved is None:
@@ -182,7 +222,7 @@ class HistoryRead(DurableRead):
             self._was_saved.set()
 
     def _propose(self) -> None:
-        self._unsaved = self.notes(), self._delivered
+        self._unsaved = _Proposal(self.notes(), self._delivered, self._downstream.marks())
         self._moved.set()
 
     def _consumed(self) -> int:
@@ -194,15 +234,77 @@ class HistoryRead(DurableRead):
         while True:
             await self._moved.wait()
             assert self._unsaved is not None
-            notes, delivered = self._unsaved
-            consumed = self._consumed() >= delivered
-            # Time for the work on the event that was taken from a queue last.
+            notes, delivered, marks = self._unsaved
+            if self._downstream.failure() is not None:
+                return
+            consumed = self._downstream.has_finished(marks) and self._consumed() >= delivered
+            # Time for the work on the event that was taken from a stream last.
             await asyncio.sleep(SAVE_S)
             if consumed and await self._save(notes):
                 self._unsaved = None
                 self._moved.clear()
-                if self._delivered > delivered and not self.busy:
+                if self._delivered > delivered and not self._ahead:
                     self._propose()
+
+    async def _watch(self) -> None:
+        """After each delivery, follow the observers and streams until they are through with it."""
+        while True:
+            await self._downstream.delivered.wait()
+            self._downstream.delivered.clear()
+            await poll_until(self._look_downstream)
+
+    def _look_downstream(self) -> bool:
+        """Report what holds this reader up, and ask for a cut when one is possible. Return whether nothing holds it up."""
+        named = self.options.name is not None
+        failure = self._downstream.failure()
+        if named and failure is not None:
+            self._runtime.problems.report(self._held_up, self._failure_text(failure))
+            return True
+        unfinished = self._downstream.unfinished() if named else []
+        if self._in_cut and not unfinished and not self._committer.may_read.is_set():
+            self._committer.wake()
+        stalled = self._stalled([*self._downstream.full(), *unfinished])
+        if stalled is None:
+            self._runtime.problems.clear(self._held_up)
+        else:
+            self._runtime.problems.report(self._held_up, self._stalled_text(stalled))
+        return not self._progress
+
+    def _stalled(self, queues: list[QueueNote]) -> QueueNote | None:
+        """Note the progress of the queues that hold this reader up. Return one that has made none for `STALLED_S`."""
+        now_ms = self._runtime.clock.mono_ms()
+        before = self._progress
+        self._progress = {}
+        stalled = None
+        for queue in queues:
+            finished = finished_events(queue)
+            finished_before, since_ms = before.get(queue, (finished, now_ms))
+            if finished != finished_before:
+                since_ms = now_ms
+            self._progress[queue] = (finished, since_ms)
+            if now_ms - since_ms >= STALLED_S * 1000:
+                stalled = queue
+        return stalled
+
+    def _failure_text(self, failure: str) -> str:
+        effect = (
+            "effectively_once has stopped on this node"
+            if self._in_cut
+            else "later events are still delivered"
+        )
+        return (
+            f"the reader {self.options.name} of {self.route.text} no longer saves its position, because {failure};"
+            f" {effect}: mend the cause and restart the node, which delivers the unfinished events again"
+        )
+
+    def _stalled_text(self, queue: QueueNote) -> str:
+        if queue.kind == "observer":
+            what = (
+                f"the observer {queue.name} has not returned for {STALLED_S:g} s: find out what it waits for"
+            )
+        else:
+            what = f"nothing was taken from {queue.name} for {STALLED_S:g} s: read that stream"
+        return f"the reader of {self.route.text} waits, because {what}"
 
     async def _save(self, notes: dict[str, bytes]) -> bool:
         try:
@@ -241,7 +343,16 @@ class HistoryRead(DurableRead):
         if self._state == "closed":
             return
         await super()._close()
+        if self.options.name is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_S):
+                    await poll_until(self._observers_are_through)
+        self._runtime.problems.clear(self._held_up)
         if self in self._committer.inputs:
             await self._committer.remove_input(self)
         elif self.options.name is not None and not self.busy and self._consumed() >= self._delivered:
             await self._save(self.notes(final=True))
+
+    def _observers_are_through(self) -> bool:
+        working = any(queue.kind == "observer" for queue in self._downstream.unfinished())
+        return not working or self._downstream.failure() is not None

@@ -15,6 +15,7 @@ from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, Tai
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.bridge.base import Bridge
 from meshfold.mesh.durable.accounts import Accounts
+from meshfold.mesh.durable.downstream import Downstream
 from meshfold.mesh.durable.entry_reader import Lag
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.options import ReadOptions
@@ -41,6 +42,8 @@ class DurableRead(Bridge):
         self._credit = asyncio.Event()
         # Only the node's loop delivers, so that a cut knows how far a batch has come.
         self._inlet.on_room = self._on_credit
+        streams = options.contract == "at_least_once"
+        self._downstream = Downstream(runtime.graph, route, streams=streams)
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
         self._accounts = Accounts(
             route.text, runtime.clock.mono_ns(), partial(forget_producer, runtime.graph, route)
@@ -96,9 +99,12 @@ class DurableRead(Bridge):
         """Count events of a batch's incarnation as dropped. A negative count takes that back."""
         self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
 
-    async def _deliver(self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = ()) -> None:
-        """Push a batch without its first `skip` events. Return when the graph has taken all.
+    async def _deliver(
+        self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
+    ) -> None:
+        """Push a batch without its first `skip` events. Return when the graph has processed all.
 
+        :param keep: see `Downstream.delivering`
         :raises SchemaMismatch: if it has a schema that the route neither has nor converts
         :raises TaintExceeded: if the route does not allow its taints
         """
@@ -110,29 +116,31 @@ class DurableRead(Bridge):
             # The position decides what is new, not the inlet.
             forget_producer(graph, self.route, *ids)
             self._inlet.expect(*ids, before_seq)
-        try:
-            taken = self._inlet.push(
-                batch.meta,
-                batch.upcast(self._runtime.refusals.reject),
-                producer=ids[0],
-                incarnation=ids[1],
-                taints=(*self._taints, *taints),
-            )
-        except DecodeError:
-            self._runtime.refusals.reject("batch", self.route.text)
-            self._drop(batch, "link_loss", batch.count - skip)
-            return
-        account.last_seq = taken.last_seq
-        account.offered += batch.count - skip
-        count = account.pending = taken.delivered + taken.held
-        self._delivered += count
-        self._frames += 1
+        async with self._downstream.delivering(keep=keep):
+            try:
+                taken = self._inlet.push(
+                    batch.meta,
+                    batch.upcast(self._runtime.refusals.reject),
+                    producer=ids[0],
+                    incarnation=ids[1],
+                    taints=(*self._taints, *taints),
+                )
+            except DecodeError:
+                self._runtime.refusals.reject("batch", self.route.text)
+                self._drop(batch, "link_loss", batch.count - skip)
+                return
+            account.last_seq = taken.last_seq
+            account.offered += batch.count - skip
+            count = account.pending = taken.delivered + taken.held
+            self._delivered += count
+            self._frames += 1
         if self.options.contract != "latest":
             self._working()
         while taken.held and self._inlet.held:
             await self._credit.wait()
             self._credit.clear()
-            self._inlet.go_on()
+            async with self._downstream.delivering(keep=keep):
+                self._inlet.go_on()
         account.delivered, account.pending = account.delivered + count, 0
         self.rate.note(self._runtime.clock.mono_ns(), count, None)
 

@@ -50,13 +50,15 @@ class LatestRead(DurableRead):
             self._follower = follower
             await self._open(follower)
             values = await load_values(self._runtime, self._log, follower)
+            # This reader waits for no queue. So only one load, whose size is limited, may exceed their capacity.
+            keep = not self._downstream.full()
             for count, value in enumerate(values, 1):
                 if not count % TURN_VALUES:
                     await asyncio.sleep(0)
                 if value.token >= self._token and not self._applied.has(
                     value.source, value.first_seq, value.first_seq
                 ):
-                    await self._deliver(value)
+                    await self._deliver(value, keep=keep)
             self._token = max(self._token, values.token)
             self._applied.merge(follower.position)
             follower.position.merge(self._applied)
@@ -83,6 +85,6 @@ class LatestRead(DurableRead):
         if batch.token < self._token:
             self._drop(batch, "late", batch.count)
         else:
-            await self._deliver(batch, batch.seen)
+            await self._deliver(batch, batch.seen, keep=False)
         self._applied.touch(batch.source).add(batch.first_seq, batch.last_seq)
         return True

@@ -53,7 +53,9 @@ class _SiteValues(LatestRead):
         super()._fail(error)
         self._wake()
 
-    async def _deliver(self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = ()) -> None:
+    async def _deliver(
+        self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
+    ) -> None:
         values, reject = Values(Position()), self._runtime.refusals.reject
         values.apply(batch)
         self._runtime.clock.witness(batch.hlc)

@@ -51,7 +51,7 @@ class RouteFeed:
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
         async with self._reading(route, options) as bridge:
-            with graph.stream(route, capacity=POINTS_MAX) as stream:
+            with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest") as stream:
                 while True:
                     require(Action.PAYLOAD_OPEN, route)
                     if self._options[route.address]:

@@ -1,0 +1,165 @@
+"""`Downstream`: the observers and streams that a reader of the store feeds, on its route and on routes derived from it.
+
+The store can wait, so their queues keep what the reader delivers, and the reader waits before its next batch. No other
+publisher is held up, and the node's event loop never blocks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from meshfold._native import notes_downstream, raised_count, raised_since, running_turn
+from meshfold.core import Graph, Route
+from meshfold.core.kernel.queue_note import QueueNote
+from meshfold.core.operators.operator import Installed
+
+__all__ = ("Downstream", "Marks", "finished_events", "poll_until")
+
+#: Seconds between two looks at something that other threads do. The pause doubles from the first to the second.
+POLL_MIN_S: Final = 0.001
+POLL_MAX_S: Final = 0.1
+
+#: For each queue, how many events its reader must finish to be through with what was delivered until some moment.
+Marks = Mapping[QueueNote, int]
+
+
+async def poll_until(condition: Callable[[], object]) -> None:
+    """Return when a condition is true."""
+    pause_s = POLL_MIN_S
+    while not condition():
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, POLL_MAX_S)
+
+
+def finished_events(queue: QueueNote) -> int:
+    """Return the number of events for which an observer has returned or raised, or that a stream has handed out."""
+    return queue.handled if queue.kind == "observer" else queue.levels().taken
+
+
+class Downstream:
+    """What has become of the events that one reader has delivered.
+
+    :param streams: whether an event is unfinished while it waits in a stream, and not only while it waits for an observer
+    """
+
+    def __init__(self, graph: Graph, route: Route[Any], *, streams: bool) -> None:
+        self._graph = graph
+        self._route = route
+        self._streams = streams
+        self._marks: dict[QueueNote, int] = {}
+        #: the queues with the default overflow rule, as of the last delivery
+        self._can_keep: list[QueueNote] = []
+        #: how often each observer had raised before it got an event of this reader
+        self._earlier_failures: WeakKeyDictionary[QueueNote, int] = WeakKeyDictionary()
+        self._failure: str | None = None
+        self._delivering = False
+        #: set after each delivery
+        self.delivered = asyncio.Event()
+
+    def _queues(self) -> Iterator[QueueNote]:
+        for note in notes_downstream(self._graph, self._route):
+            queue = note.queue if isinstance(note, Installed) else note
+            if isinstance(queue, QueueNote):
+                yield queue
+
+    @contextlib.asynccontextmanager
+    async def delivering(self, *, keep: bool = True) -> AsyncGenerator[None, None]:
+        """Push events into the graph inside this block. It ends when the graph has processed them.
+
+        :param keep: whether queues with the default overflow rule keep all these events and their results
+        """
+        queues = list(self._queues())
+        for queue in queues:
+            self._earlier_failures.setdefault(queue, queue.failures)
+        raised_before = raised_count(self._graph)
+        self._can_keep = [queue for queue in queues if queue.overflow is None]
+        keeping = self._can_keep if keep else []
+        self._delivering = True
+        for queue in keeping:
+            queue.keep_arrivals(True)
+        try:
+            yield
+            # If another thread is running a turn, it also processes these events.
+            turn = running_turn(self._graph)
+            if turn is not None:
+                await poll_until(lambda: running_turn(self._graph) != turn)
+        except asyncio.CancelledError:
+            self._failure = self._failure or "it was stopped while the graph processed its events"
+            raise
+        finally:
+            for queue in keeping:
+                queue.keep_arrivals(False)
+            self._note_delivery(queues, raised_before)
+
+    def _note_delivery(self, queues: list[QueueNote], raised_before: int) -> None:
+        raised = raised_since(self._graph, self._route, raised_before)
+        if raised is not None:
+            self._failure = self._failure or "the observer {} raised {}".format(*raised)
+        # Forgets the queues that were closed.
+        self._review()
+        # An observer may have attached another one, which has got some of the events.
+        for queue in {*queues, *self._queues()}:
+            self._earlier_failures.setdefault(queue, 0)
+            if queue.kind == "observer" or (self._streams and not queue.may_drop):
+                levels = queue.levels()
+                self._marks[queue] = levels.taken + levels.waiting
+        self._delivering = False
+        self.delivered.set()
+
+    def _review(self) -> None:
+        """Forget the marks that are reached, and look for a failure."""
+        for queue, mark in list(self._marks.items()):
+            # In this order, because an observer counts its failure before it counts the event.
+            reached = _has_reached(queue, mark)
+            if queue.failures > self._earlier_failures.get(queue, 0):
+                self._failure = self._failure or f"the observer {queue.name} raised {queue.error}"
+            if reached:
+                del self._marks[queue]
+            elif queue.closed and not queue.may_drop and _is_left(queue, mark):
+                what = f"the queue of {queue.name} was closed while events waited in it"
+                self._failure = self._failure or what
+                del self._marks[queue]
+
+    def failure(self) -> str | None:
+        """Return why a delivered event will never be finished, or None. The first reason stays."""
+        self._review()
+        return self._failure
+
+    def marks(self) -> Marks:
+        """Return the marks for all events that were delivered so far."""
+        return dict(self._marks)
+
+    def has_finished(self, marks: Marks | None = None) -> bool:
+        """Return whether the events before these marks are finished, and nothing has failed. None: all delivered events."""
+        if marks is None:
+            return self.failure() is None and not self._marks and not self._delivering
+        return all(_has_reached(queue, mark) for queue, mark in marks.items()) and self.failure() is None
+
+    def unfinished(self) -> list[QueueNote]:
+        """Return the queues whose readers are not through with the delivered events."""
+        self._review()
+        return list(self._marks)
+
+    def full(self) -> list[QueueNote]:
+        """Return the queues that keep as many events as their capacity, or more."""
+        return [
+            queue for queue in self._can_keep if queue.levels().kept >= queue.capacity and not queue.closed
+        ]
+
+
+def _has_reached(queue: QueueNote, mark: int) -> bool:
+    finished = finished_events(queue)
+    levels = queue.levels()
+    # Events that were dropped are part of the mark, but are never taken.
+    is_empty = not levels.waiting or (queue.closed and queue.may_drop)
+    return finished >= mark or (is_empty and finished >= levels.taken)
+
+
+def _is_left(queue: QueueNote, mark: int) -> bool:
+    """Whether events before a mark are still in a queue."""
+    levels = queue.levels()
+    return levels.waiting > 0 and levels.taken < mark

@@ -1,0 +1,104 @@
+//! What a source needs to know if it must not lose events: which queues it feeds, how far they have come, and whether
+//! an observer has raised.
+
+use std::collections::HashMap;
+
+use meshfold_core::event::Tag;
+use pyo3::prelude::*;
+
+use crate::graph::GraphBase;
+use crate::route::RouteBase;
+
+/// The exceptions of observers that are called in the turn.
+#[derive(Default)]
+pub(crate) struct Raised {
+    count: u64,
+    /// The newest for each route: its number, the name of the observer, and the error.
+    newest: HashMap<usize, (u64, String, String)>,
+}
+
+impl GraphBase {
+    /// Record that the observer of an edge has raised an exception for an event of this route.
+    #[cold]
+    pub(crate) fn direct_observer_raised(&self, edge: u32, route: Tag, error: &PyErr) {
+        let state = self.state();
+        let name = state.engine.name(edge);
+        let route = state.engine.index(route);
+        drop(state);
+        self.observer_raised(route.as_slice(), &name, error);
+    }
+
+    /// Record that an observer of these routes has raised an exception.
+    pub(crate) fn observer_raised(&self, routes: &[usize], name: &str, error: &PyErr) {
+        let error = error.to_string();
+        let raised = &mut self.state().raised;
+        raised.count += 1;
+        for route in routes {
+            let entry = (raised.count, name.to_owned(), error.clone());
+            raised.newest.insert(*route, entry);
+        }
+    }
+}
+
+/// Return how often observers that are called in the turn have raised an exception.
+#[pyfunction]
+pub(crate) fn raised_count(graph: &GraphBase) -> u64 {
+    graph.state().raised.count
+}
+
+/// Return (name, error) of an observer downstream of a route that has raised since `raised_count` returned `count`.
+/// Return None if there is none.
+#[pyfunction]
+pub(crate) fn raised_since(
+    graph: &GraphBase,
+    py: Python<'_>,
+    r: &Bound<'_, RouteBase>,
+    count: u64,
+) -> PyResult<Option<(String, String)>> {
+    let index = graph.index(py, r)?;
+    let state = graph.state();
+    if state.raised.count == count {
+        return Ok(None);
+    }
+    let routes = state.engine.downstream(index).routes;
+    let mut newest = routes.iter().filter_map(|at| state.raised.newest.get(at));
+    let since = newest.find(|(number, ..)| *number > count);
+    Ok(since.map(|(_, name, error)| (name.clone(), error.clone())))
+}
+
+/// Return the notes of the queues and operators downstream of a route.
+#[pyfunction]
+pub(crate) fn notes_downstream(
+    graph: &GraphBase,
+    py: Python<'_>,
+    r: &Bound<'_, RouteBase>,
+) -> PyResult<Vec<Py<PyAny>>> {
+    let index = graph.index(py, r)?;
+    let readers = graph.state().engine.downstream(index).readers;
+    let notes = readers.iter().filter_map(|id| graph.held.note_of(py, *id));
+    Ok(notes.collect())
+}
+
+/// Return the number of the turn that is running. Return None if the graph has processed all its events.
+#[pyfunction]
+pub(crate) fn running_turn(graph: &GraphBase) -> Option<u64> {
+    let state = graph.state();
+    let done = state.owner == 0 && (state.engine.idle() || state.engine.is_closed());
+    (!done).then_some(state.turns)
+}
+
+/// Begin (true) or stop (false) to keep the events that arrive in a queue, whatever its capacity. Calls can be nested.
+#[pyfunction]
+pub(crate) fn keep_arrivals(graph: &GraphBase, edge: u32, on: bool) {
+    if let Some(ring) = graph.state().engine.ring(edge) {
+        ring.keep_arrivals(on);
+    }
+}
+
+/// Return the events of a queue as (taken so far, waiting, waiting and kept). Return None if it is closed.
+#[pyfunction]
+pub(crate) fn queue_levels(graph: &GraphBase, edge: u32) -> Option<(u64, usize, usize)> {
+    let mut state = graph.state();
+    let ring = state.engine.ring(edge)?;
+    Some((ring.taken(), ring.len(), ring.kept()))
+}
