@@ -83,7 +83,7 @@ class GrantBook:
         self.verifications = 0
 
     def add(self, grant: Grant, now_ms: int) -> None:
-        """Verify a grant and store it.
+        """Verify a grant and store it. If its holder has too many, it replaces one that allows the same and ends earlier.
 
         :param now_ms: the current time, in ms since 1970
         :raises FrameRejected: if the grant is invalid, or with reason `limit` if there are too many grants
@@ -94,12 +94,16 @@ class GrantBook:
         # Check the limits first, because checking signatures is expensive.
         if held is None and len(self._grants) >= HOLDERS_MAX:
             raise FrameRejected("limit", f"more than {HOLDERS_MAX} nodes with grants")
+        replaced = None
         if held is not None and len(held) >= GRANTS_EACH_MAX:
             self._forget_ended(held)
             if len(held) >= GRANTS_EACH_MAX:
-                raise FrameRejected("limit", f"more than {GRANTS_EACH_MAX} grants of one node")
+                replaced = _outlasted_by(grant, held.values())
         self._verify(grant, now_ms)
-        self._grants.setdefault(grant.tag, {})[grant.hash] = grant
+        held = self._grants.setdefault(grant.tag, {})
+        if replaced is not None:
+            del held[replaced.hash]
+        held[grant.hash] = grant
         self._decisions.clear()
 
     def has(self, holder: bytes, raw: bytes) -> bool:
@@ -287,6 +291,21 @@ class GrantBook:
         held = sorted(key for grants in self._grants.values() for key in grants)
         state = repr((held, self.policy.epoch, sorted(self.policy.revoked)))
         return hashlib.sha256(state.encode()).digest()
+
+
+def _outlasted_by(grant: Grant, held: Collection[Grant]) -> Grant:
+    """Return the first to end of the grants that allow the same as `grant`, and end before it.
+
+    :raises FrameRejected: with reason `limit` if there is none
+    """
+    outlasted = [
+        other
+        for other in held
+        if other.capabilities == grant.capabilities and other.not_after_ms < grant.not_after_ms
+    ]
+    if not outlasted:
+        raise FrameRejected("limit", f"more than {GRANTS_EACH_MAX} grants of one node")
+    return min(outlasted, key=lambda other: other.not_after_ms)
 
 
 def _limits(capability: Capability) -> tuple[tuple[int, int], ...]:

@@ -40,6 +40,10 @@ class EnrolmentStore(Protocol):
         """Save renewed identities of the voters."""
         ...
 
+    def remove(self, hashes: Iterable[bytes]) -> None:
+        """Remove expired grants."""
+        ...
+
     def disable(self, hashes: Iterable[bytes]) -> None:
         """Disable revoked grants. Their files stay, so that enrolling again does not bring them back."""
         ...

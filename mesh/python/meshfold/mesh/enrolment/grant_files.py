@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -9,7 +10,7 @@ from typing import Final
 from meshfold.mesh.files import write_private
 from meshfold.security import Grant, Identity
 
-__all__ = ("REVOKED_SUFFIX", "disable_grants", "read_grants", "read_identity", "save_grants")
+__all__ = ("REVOKED_SUFFIX", "disable_grants", "read_grants", "read_identity", "remove_grants", "save_grants")
 
 #: Appended to the name of a revoked grant's file.
 REVOKED_SUFFIX: Final = ".revoked"
@@ -23,7 +24,16 @@ def read_identity(folder: Path) -> Identity | None:
 
 def read_grants(folder: Path) -> tuple[Grant, ...]:
     """The grants in the folder."""
-    return tuple(Grant.parse(path.read_bytes()) for path in sorted(folder.glob("*.grant")))
+    return tuple(_grant_files(folder).values())
+
+
+def _grant_files(folder: Path) -> dict[Path, Grant]:
+    grants: dict[Path, Grant] = {}
+    for path in sorted(folder.glob("*.grant")):
+        # Another process of this node may remove an expired one.
+        with contextlib.suppress(FileNotFoundError):
+            grants[path] = Grant.parse(path.read_bytes())
+    return grants
 
 
 def save_grants(folder: Path, grants: Iterable[Grant]) -> bool:
@@ -37,9 +47,15 @@ def save_grants(folder: Path, grants: Iterable[Grant]) -> bool:
     return added
 
 
+def remove_grants(folder: Path, hashes: Iterable[bytes]) -> None:
+    """Remove the files that `save_grants` wrote of these grants."""
+    for grant_hash in hashes:
+        (folder / f"{grant_hash.hex()}.grant").unlink(missing_ok=True)
+
+
 def disable_grants(folder: Path, hashes: Iterable[bytes]) -> None:
     """Rename the files of revoked grants, so that they are not read any more."""
     revoked = frozenset(hashes)
-    for path in folder.glob("*.grant"):
-        if Grant.parse(path.read_bytes()).hash in revoked:
+    for path, grant in _grant_files(folder).items():
+        if grant.hash in revoked:
             path.rename(path.with_name(path.name + REVOKED_SUFFIX))

@@ -21,6 +21,7 @@ from meshfold.mesh.enrolment.grant_files import (
     disable_grants,
     read_grants,
     read_identity,
+    remove_grants,
     save_grants,
 )
 from meshfold.mesh.enrolment.permissions import permissions
@@ -84,6 +85,10 @@ class LocalStore:
 
     def save_voters(self, voters: tuple[bytes, ...]) -> None:
         """Do nothing: the voters' identities are in folders of this machine already."""
+
+    def remove(self, hashes: Iterable[bytes]) -> None:
+        """Remove expired grants."""
+        remove_grants(self._folder, hashes)
 
     def disable(self, hashes: Iterable[bytes]) -> None:
         """Disable revoked grants."""

@@ -21,7 +21,13 @@ from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.context import Context
 from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
 from meshfold.mesh.enrolment.enrolment import Enrolment
-from meshfold.mesh.enrolment.grant_files import disable_grants, read_grants, read_identity, save_grants
+from meshfold.mesh.enrolment.grant_files import (
+    disable_grants,
+    read_grants,
+    read_identity,
+    remove_grants,
+    save_grants,
+)
 from meshfold.mesh.enrolment.local_enrolment import sign_login
 from meshfold.mesh.enrolment.restart_state import RestartState
 from meshfold.mesh.files import write_private
@@ -175,6 +181,10 @@ class MemberFolder:
         fresh = msgspec.structs.replace(MemberFolder.open(self.path).file, voters=voters)
         write_private(self.path / "member.json", msgspec.json.encode(fresh))
         MemberFolder(self.path, self.keys, fresh, self.restart_state).context().save(link=False)
+
+    def remove(self, hashes: Iterable[bytes]) -> None:
+        """Remove expired grants."""
+        remove_grants(self.path, hashes)
 
     def disable(self, hashes: Iterable[bytes]) -> None:
         """Disable revoked grants."""

@@ -1,6 +1,6 @@
 """Keeps the credentials of a node current: grants, identity and login, and with them its keys and the policy.
 
-The node asks the voters at its start, every ten minutes, when keys are missing, and when a voter tells it of a new grant. A node
+The node asks the voters at its start, every ten minutes, when keys are missing, and when a voter says that its grants changed. A node
 without any grant asks more often, and takes part as soon as it gets one.
 """
 
@@ -11,7 +11,7 @@ import contextlib
 import os
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -96,7 +96,7 @@ class Credentials:
         #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
-        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
+        #: what is in use and not on disk yet: hashes of grants, and the functions that save identities or remove grants
         self._unsaved_grants: set[bytes] = set()
         self._unsaved: deque[Callable[[], None]] = deque(maxlen=UNSAVED_MAX)
         #: voters and grace period at the last refresh; login and saved keys depend on them
@@ -248,6 +248,10 @@ class Credentials:
             if grant.tag == runtime.identity.tag and grant.hash not in runtime.grants
         ]
         runtime.grants.update({grant.hash: grant for grant in fresh})
+        self._drop_expired(confirmed=set(map(bytes.fromhex, document["grants"])))
+        # Other nodes look only at the first grants that they are shown.
+        last_first = sorted(runtime.grants.values(), key=lambda grant: -grant.not_after_ms)
+        runtime.grants = {grant.hash: grant for grant in last_first}
         for grant in runtime.grants.values():
             # A grant that was invalid at the start may be valid now, because the clock was wrong.
             with contextlib.suppress(FrameRejected):
@@ -265,6 +269,24 @@ class Credentials:
             return False
         problems.clear("credentials")
         return changed
+
+    def _drop_expired(self, *, confirmed: Collection[bytes]) -> None:
+        """Stop using and showing the grants that have expired. The next save removes their files.
+
+        :param confirmed: records of the grants that a voter still accepts. They stay, because our clock may be ahead
+        """
+        runtime = self._runtime
+        now_ms = runtime.clock.now_ms()
+        expired = [
+            grant.hash
+            for grant in runtime.grants.values()
+            if grant.not_after_ms < now_ms and grant.raw not in confirmed
+        ]
+        for grant_hash in expired:
+            del runtime.grants[grant_hash]
+            runtime.problems.clear(f"grant {grant_hash.hex()[:12]}")
+        if expired:
+            self._unsaved.append(partial(runtime.store.remove, expired))
 
     async def _save(self, login: str, grace_ms: int) -> bool:
         """Write a login, and what else is not on disk yet. Return whether the login has new rights."""
@@ -348,6 +370,9 @@ class Credentials:
                 runtime.store.disable(runtime.grants)
                 runtime.grants.clear()
                 runtime.keyring.forget_past()
+            elif type(error) is GrantDenied:
+                # No grant is left, and none will be renewed. So the node asks as often as one that never had any.
+                self._drop_expired(confirmed=())
             # For a node without a grant this error is the normal answer.
             self._incomplete = True
             if had_grants:
@@ -391,7 +416,7 @@ class Credentials:
             self.renew_login_soon()
 
     async def answer_granted(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `granted`: a voter has a new grant for this node."""
+        """Answer `granted`: a voter has a new grant for this node, or one of its grants has expired."""
         self._runtime.require_voter(sender)
         self.renew_login_soon()
         return {}
