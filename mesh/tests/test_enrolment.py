@@ -292,7 +292,8 @@ async def test_what_a_node_got_by_joining_is_given_again_before_it_ends_and_noth
 
     def renewed(valid: list[Grant], renewable: list[str], days: int) -> list[Grant]:
         at_ms = now_ms + days * day_ms
-        return renew_grants(mesh.authority, mesh.folder / "nodes", identity, valid, renewable, at_ms)
+        chosen = [grant for grant in valid if grant.hash.hex() in renewable]
+        return renew_grants(mesh.authority, identity, valid, chosen, at_ms)
 
     marked = [given.hash.hex()]
     assert renewed([given, lent], marked, 5) == []

@@ -11,16 +11,18 @@ OTHER = ("read", "logical", "hub", "a", "b", "meta")
 
 def test_the_root_is_due_by_its_age() -> None:
     plan = RotationPlan(age_ms_max=DAY_MS)
-    assert plan.due(1_000) == []
-    assert plan.due(DAY_MS) == []
-    assert plan.due(DAY_MS + 1_000) == [()]
-    plan.rotated((), DAY_MS + 1_000)
-    assert plan.due(2 * DAY_MS) == []
+    assert plan.due(2 * DAY_MS, root_age_ms=DAY_MS - 1) == []
+    assert plan.due(0, root_age_ms=DAY_MS) == [()]
+
+
+def test_a_root_that_a_wrong_clock_dated_far_ahead_is_due() -> None:
+    plan = RotationPlan(age_ms_max=DAY_MS)
+    assert plan.due(0, root_age_ms=-1_000) == []
+    assert plan.due(0, root_age_ms=-365 * DAY_MS) == [()]
 
 
 def test_a_route_is_due_by_its_frames_over_all_lives_of_its_producers() -> None:
     plan = RotationPlan(frames_max=100)
-    plan.due(0)
     for life, frames in ((b"1", 40), (b"2", 40), (b"1", 59)):
         plan.sealed(ROUTE, b"edge", life, frames)
     plan.sealed(OTHER, b"hub", b"1", 99)
@@ -31,7 +33,6 @@ def test_a_route_is_due_by_its_frames_over_all_lives_of_its_producers() -> None:
 
 def test_rotating_a_node_begins_the_count_anew_below_it_and_nowhere_else() -> None:
     plan = RotationPlan(frames_max=100)
-    plan.due(0)
     plan.sealed(ROUTE, b"edge", b"1", 150)
     plan.sealed(OTHER, b"hub", b"1", 150)
     plan.rotated(ROUTE[:3], 1)
@@ -44,7 +45,6 @@ def test_rotating_a_node_begins_the_count_anew_below_it_and_nowhere_else() -> No
 
 def test_what_owners_say_causes_a_few_rotations_at_a_time_and_is_bounded() -> None:
     plan = RotationPlan(frames_max=100)
-    plan.due(0)
     for life in range(1000):
         plan.sealed(ROUTE, b"edge", life.to_bytes(8, "big"), 1)
         assert plan.due(1) == ([ROUTE] if life >= 99 else [])

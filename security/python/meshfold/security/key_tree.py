@@ -53,7 +53,7 @@ _ACTION_CLASSES: Final = {
     Action.DEBUG_READ: ("x",),
     Action.OWN: ("m", "d", "x"),
 }
-#: Actions that include keys. If one of them is revoked, the keys of its pattern are rotated.
+#: Actions that include keys. If one of them is revoked or expires, the keys of its pattern are rotated.
 KEYED: Final = Action.META_READ | Action.PAYLOAD_OPEN | Action.DEBUG_READ | Action.OWN
 Slot = tuple[str, tuple[str, ...], Vector]
 
@@ -108,6 +108,11 @@ def commitment(key_class: str, tokens: Sequence[str], epochs: Sequence[int], key
     return hashlib.sha256(b"MF1 commit" + key_class.encode() + encode_path(tokens) + vector + key).digest()
 
 
+def key_classes(actions: Action) -> set[str]:
+    """Return the classes of keys that these actions include."""
+    return {key_class for action, held in _ACTION_CLASSES.items() if actions & action for key_class in held}
+
+
 def path_of(pattern: str) -> tuple[str, ...]:
     """Return the node of the tree that the pattern of a grant names."""
     return tuple(token for token in pattern.split(".") if token != ">")
@@ -154,12 +159,7 @@ class KeyTree:
         for capability in dict.fromkeys(one for grant in grants for one in grant.capabilities):
             if not capability.actions & KEYED:
                 continue
-            classes = {
-                key_class
-                for action, held in _ACTION_CLASSES.items()
-                if capability.actions & action
-                for key_class in held
-            }
+            classes = key_classes(capability.actions)
             path = path_of(capability.pattern)
             current = epochs.vector(path, now_ms)
             if len(path) < DEPTH or not epochs.outside(path):

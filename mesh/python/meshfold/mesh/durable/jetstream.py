@@ -20,12 +20,13 @@ from meshfold.mesh.durable.entry import LABEL_HEADER, Label
 from meshfold.mesh.durable.messages import Declared
 from meshfold.mesh.runtime.runtime import Runtime
 
-__all__ = ("FULL", "NO_MESSAGE", "JetStream", "not_enabled")
+__all__ = ("FULL", "NO_CONSUMER", "NO_MESSAGE", "JetStream", "not_enabled")
 
 #: Error codes of the server.
 NOT_ENABLED: Final = (10039, 10076)
 NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
 NO_MESSAGE: Final = (10037, 10043, 10057)
+NO_CONSUMER: Final = 10014
 OTHER_STREAM: Final = 10060
 FULL: Final = "the broker's store is full"
 _ANSWER: Final = msgspec.json.Decoder(dict[str, Any])

@@ -301,7 +301,10 @@ class AuthorityFolder:
         :param spare: keys among `logins` whose old login the broker accepts a moment longer
         """
         gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
-        until = self._revoked.logins | {key.hex(): until_s for key, until_s in logins.items()}
+        until = dict(self._revoked.logins)
+        for key, until_s in logins.items():
+            # Logins that were signed since the last revocation are dated at least a second after it.
+            until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)
         self._revoked = _Revoked(
             sorted(one.hex() for one in revoked),
             {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},

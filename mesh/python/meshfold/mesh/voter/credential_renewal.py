@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -29,10 +30,12 @@ from meshfold.security import Grant, Identity
 __all__ = (
     "GRANTS",
     "RENEWABLE",
+    "RENEW_BEFORE_MS",
     "CredentialRenewal",
     "Renewed",
     "is_default",
     "is_revoked",
+    "logged_grants",
     "renew_grants",
 )
 
@@ -40,6 +43,8 @@ __all__ = (
 GRANTS: Final = "grant/"
 #: Prefix of the log keys that mark renewable grants, before the hash of the grant.
 RENEWABLE: Final = "standing/"
+#: A renewable grant is renewed when its holder asks for keys within this time before its end, or later.
+RENEW_BEFORE_MS: Final = GRANT_MS // 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +62,17 @@ class Renewed:
 def logged_grant(raw: bytes) -> Grant:
     """Parse a grant of the control log. Cached, because each query for keys reads all that its sender ever had."""
     return Grant.parse(raw)
+
+
+def logged_grants(log: VoterLog, node_pub: bytes) -> list[Grant]:
+    """All grants of a node, also expired and revoked ones, as far as this voter has applied the log."""
+    # Avoids parsing most of the grants of others.
+    naming = (
+        logged_grant(saved.value)
+        for key, saved in log.state.values.items()
+        if key.startswith(GRANTS) and node_pub in saved.value
+    )
+    return [grant for grant in naming if grant.subject_pub == node_pub]
 
 
 def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
@@ -96,6 +112,15 @@ class CredentialRenewal:
                     found.append(grant)
         return found
 
+    def is_renewable(self, grant: Grant, member: Identity) -> bool:
+        """Whether a member that asks for keys shortly before the end of this grant gets a new one."""
+        name = grant.hash.hex()
+        return (
+            RENEWABLE + name in self._log.state.values
+            or is_default(grant, member)
+            or name in _local_grant(self._runtime.context.state_dir / "nodes", member)
+        )
+
     def renew(self, member: Identity, valid: list[Grant], grace_ms: int, *, login: bool) -> Renewed:
         """Renew what a member needs.
 
@@ -108,12 +133,9 @@ class CredentialRenewal:
         if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not runtime.is_retired(member):
             member = _renew_identity(authority, member, now_ms)
             identity, narrow = member.raw, narrow_login(authority, member, subjects, ())
-        marked = self.renewable(member.node_pub)
-        renewable = {grant.hash.hex() for grant in marked}
-        renewable |= {grant.hash.hex() for grant in valid if is_default(grant, member)}
-        nodes_dir = runtime.context.state_dir / "nodes"
-        held = {grant.hash: grant for grant in (*valid, *marked)}.values()
-        grants = renew_grants(authority, nodes_dir, member, held, renewable, now_ms, grace_ms)
+        held = [*valid, *self.renewable(member.node_pub)]
+        renewable = [grant for grant in held if self.is_renewable(grant, member)]
+        grants = renew_grants(authority, member, held, renewable, now_ms, grace_ms)
         jwt = (
             sign_login(authority, member, valid + grants, subjects, voters, now_ms, grace_ms) if login else ""
         )
@@ -136,38 +158,36 @@ def _renew_identity(authority: AuthorityFolder, identity: Identity, now_ms: int)
 
 def renew_grants(
     authority: AuthorityFolder,
-    nodes_dir: Path,
     identity: Identity,
-    valid: Iterable[Grant],
-    renewable: Iterable[str],
+    held: Iterable[Grant],
+    renewable: Iterable[Grant],
     now_ms: int,
     grace_ms: int = 0,
 ) -> list[Grant]:
     """Issue new grants for the renewable ones that have less than a third of their time left.
 
-    :param nodes_dir: folder of the nodes that were enrolled on this machine; their own grants are renewable, too
-    :param valid: the node's grants that are not revoked, and if they are not renewable, not expired
-    :param renewable: hashes of renewable grants, in hex
+    Of the grants with the same capabilities, only the one that ends last counts. So they get one new grant, and none if that
+    would not end later.
+
+    :param held: the node's grants that are not revoked, and if they are not renewable, not expired
+    :param renewable: those of them that are renewable
     :param grace_ms: the grace period, which the grants have to outlast
     """
-    now_ms += extension_ms(grace_ms)
-    held = list(valid)
-    chosen = {*renewable, *_local_grant(nodes_dir, identity)}
+    after_grace_ms = now_ms + extension_ms(grace_ms)
+    # A grant cannot outlive the delegation of its issuer.
+    until_ms = min(after_grace_ms + GRANT_MS, authority.issuer.delegation.not_after_ms)
+    by_end = attrgetter("not_after_ms")
+    last_end_ms = {grant.capabilities: grant.not_after_ms for grant in sorted(held, key=by_end)}
+    newest = {grant.capabilities: grant for grant in sorted(renewable, key=by_end)}
     fresh: list[Grant] = []
-    for grant in held:
-        if grant.hash.hex() not in chosen or not _due(grant, now_ms):
-            continue
-        if any(_replaces(other, grant) and not _due(other, now_ms) for other in (*held, *fresh)):
-            continue
-        made = authority.issuer.issue_grant(
-            identity.node_pub,
-            grant.capabilities,
-            not_after_ms=now_ms + GRANT_MS,
-            policy_epoch=grant.policy_epoch,
-        )
-        # A grant cannot outlive the issuer's certificate. Near its end a new one would gain nothing.
-        if made.not_after_ms > grant.not_after_ms:
-            fresh.append(made)
+    for capabilities, grant in newest.items():
+        end_ms = last_end_ms[capabilities]
+        if end_ms - after_grace_ms < RENEW_BEFORE_MS and until_ms > max(end_ms, now_ms):
+            fresh.append(
+                authority.issuer.issue_grant(
+                    identity.node_pub, capabilities, not_after_ms=until_ms, policy_epoch=grant.policy_epoch
+                )
+            )
     return fresh
 
 
@@ -178,11 +198,3 @@ def _local_grant(nodes_dir: Path, identity: Identity) -> set[str]:
         return {Grant.parse(path.read_bytes()).hash.hex()}
     except (OSError, FrameRejected):
         return set()
-
-
-def _due(grant: Grant, now_ms: int) -> bool:
-    return grant.not_after_ms - now_ms < GRANT_MS // 3
-
-
-def _replaces(other: Grant, grant: Grant) -> bool:
-    return other.hash != grant.hash and other.capabilities == grant.capabilities

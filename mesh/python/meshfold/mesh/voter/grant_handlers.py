@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from meshfold.core.errors import (
@@ -34,10 +34,12 @@ from meshfold.mesh.runtime.authorization import (
 )
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked, logged_grant
+from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of
+from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.security import Capability, Challenges, Grant, Identity, Link, tag_of
+from meshfold.security.identity import SKEW_MS
 from meshfold.security.key_tree import KEYED, path_of
 
 __all__ = ("GrantHandlers",)
@@ -112,31 +114,28 @@ class GrantHandlers:
         runtime = self._runtime
         known = {grant.raw: grant for grant in self._book.grants_of(sender.tag)}
         grants = [known.get(raw) or Grant.parse(raw) for raw in map(bytes.fromhex, args.get("grants", []))]
-        refused, shown = "", []
+        refused = ""
         for grant in grants:
             try:
                 self._book.show(sender.tag, grant, runtime.clock.now_ms())
             except FrameRejected as error:
                 refused = str(error)
-                continue
-            shown.append(grant)
         # A member without a grant is registered, too: its name is taken from now on.
         self._check_possession(sender, args)
         await self._members.note(sender)
         valid = await self._valid_grants(sender)
         if not valid and not self._renewal.renewable(sender.node_pub):
             raise self._no_grant(sender, grants, refused)
-        for grant in shown:
-            await self._note(grant)
         sender = runtime.directory.lookup(sender.tag) or sender
         renewed = self._renewal.renew(
             sender, valid, self._store.record.grace_ms, login=bool(args.get("login"))
         )
         if renewed.identity:
             sender = runtime.directory.admit(renewed.identity)
-        await self._members.note(sender)
         await self.note_renewable(renewed.grants)
-        valid = [*valid, *renewed.grants]
+        await self._members.note(sender)
+        # A grant may have ended while the log was written.
+        valid = self._store.grants_with_keys(sender.tag)
         if not valid:
             raise GrantExpired(
                 f"the grants of {sender.name} expired, and so did the issuer of {runtime.name}, which would renew them",
@@ -189,14 +188,17 @@ class GrantHandlers:
         )
 
     async def _valid_grants(self, sender: Identity) -> list[Grant]:
-        """The sender's grants, with those in the log that it does not know yet."""
-        for saved in self._log.state.snapshot(GRANTS).values():
-            # Avoids parsing most of the grants of others.
-            grant = logged_grant(saved.value) if sender.node_pub in saved.value else None
-            if grant and grant.tag == sender.tag and grant.leaf.issuer_pub not in self._book.policy.revoked:
+        """The sender's grants, with those in the log that it does not know yet.
+
+        Those that it has only shown are written to the log, so that their end is noticed. Raises as the log.
+        """
+        for grant in logged_grants(self._log, sender.node_pub):
+            if grant.leaf.issuer_pub not in self._book.policy.revoked:
                 with contextlib.suppress(FrameRejected):
                     self._book.add(grant, self._runtime.clock.now_ms())
-        return self._book.grants_of(sender.tag)
+        for grant in self._book.grants_of(sender.tag):
+            await self._note(grant)
+        return self._store.grants_with_keys(sender.tag)
 
     async def member(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `member`: the identity of the member with a name; empty if there is none."""
@@ -206,10 +208,12 @@ class GrantHandlers:
 
     # -- writing grants --
 
-    async def note_renewable(self, grants: Iterable[Grant]) -> None:
+    async def note_renewable(self, grants: Sequence[Grant]) -> None:
         """Write grants that are renewed before they expire. Raises as the log."""
+        # The book has all of them before anything is awaited, so that another query does not renew them again.
         for grant in grants:
             self._book.add(grant, self._runtime.clock.now_ms())
+        for grant in grants:
             await self._note(grant)
             await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
 
@@ -226,12 +230,14 @@ class GrantHandlers:
     async def _delete_expired(self, noted: Mapping[str, Versioned]) -> bool:
         """Delete expired grants, except for revoked ones, which the policy still names. Return whether there were any."""
         before_ms, expired = self._runtime.clock.now_ms() - ENDED_MS, []
-        for key, saved in noted.items():
+        for saved in noted.values():
             grant = Grant.parse(saved.value)
-            if grant.not_after_ms < before_ms and not self._is_revoked(grant):
-                expired.append(key)
-        for key in expired[:DELETED_MAX]:
-            await self._log.delete(key)
+            was_ended = ENDED + grant.hash.hex() in self._log.state.values
+            if grant.not_after_ms < before_ms and was_ended and not self._is_revoked(grant):
+                expired.append(grant.hash.hex())
+        for name in expired[:DELETED_MAX]:
+            for prefix in (RENEWABLE, ENDED, GRANTS):
+                await self._log.delete(prefix + name)
         return bool(expired)
 
     async def issue(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
@@ -249,16 +255,16 @@ class GrantHandlers:
             "policy": self._store.record.encode().hex(),
             "opens": [self._opens(one.pattern) for one in grant.capabilities if one.actions & KEYED],
         }
-        await self._notify(grant)
+        await self.notify(grant.tag)
         return answer
 
-    async def _notify(self, grant: Grant) -> None:
-        """Have the holder of a new grant fetch it, if it is alive."""
+    async def notify(self, tag: bytes) -> None:
+        """Have a node whose grants have changed fetch them and a new login, if it is alive."""
         directory = self._runtime.directory
-        holder = directory.lookup(grant.tag)
+        holder = directory.lookup(tag)
         if holder is not None and self._runtime.is_ours(holder):
             await self._responder.answer_self("granted", {})
-        elif holder is not None and directory.alive(grant.tag):
+        elif holder is not None and directory.alive(tag):
             with contextlib.suppress(MeshfoldError):
                 await self._requester.ask(holder, "granted", {}, NOTIFY_S)
 
@@ -302,11 +308,13 @@ class GrantHandlers:
         default = holder is not None and is_default(grant, holder)
         if not default and grant.hash not in renewable:
             return []
+        now_ms = self._runtime.clock.now_ms()
         return [
             one.hash
-            for one in self._book.grants_of(grant.tag)
+            for one in logged_grants(self._log, grant.subject_pub)
             if one.capabilities == grant.capabilities
             and one.hash != grant.hash
+            and now_ms <= one.not_after_ms + SKEW_MS
             and (default or one.hash in renewable)
         ]
 

@@ -80,11 +80,11 @@ class KeyHandlers:
             with contextlib.suppress(TransportClosed, KeyMissing, NotLeader, NoQuorum, FrameRejected):
                 await self._store.lead()
                 await self._store.publish()
+            await self._rotate_due()
             await asyncio.sleep(HEARTBEAT_MS / 1000)
             self._count_frames()
             if not self._control.leads:
                 continue
-            await self._rotate_due()
             # With a clock that is ahead, revocations that still hold would seem to have ended.
             if clock.mono_ms() - pruned_ms > PRUNE_MS and self._clock_check.confirmed:
                 pruned_ms = clock.mono_ms()
@@ -111,13 +111,27 @@ class KeyHandlers:
 
     async def _rotate_due(self) -> None:
         problems = self._runtime.problems
-        for path in self._store.plan.due(self._runtime.clock.mono_ms()):
-            place = ".".join(path) or ">"
-            try:
-                await self._store.rotate(path)
-                problems.clear(f"epoch {place}")
-            except MeshfoldError as error:
-                problems.report(f"epoch {place}", f"{place} not rotated: {error}")
+        try:
+            if self._control.leads:
+                await self._store.lead()
+                async with self._store.choosing_rotations:
+                    root_age_ms = await self._store.root_age_ms()
+                    for path in self._store.plan.due(self._runtime.clock.mono_ms(), root_age_ms):
+                        await self._rotate_planned(path)
+            problems.clear("age of keys")
+        except (NotLeader, NoQuorum):
+            pass
+        except MeshfoldError as error:
+            problems.report("age of keys", f"keys are not rotated by their age: {error}")
+
+    async def _rotate_planned(self, path: tuple[str, ...]) -> None:
+        problems = self._runtime.problems
+        place = ".".join(path) or ">"
+        try:
+            await self._store.rotate(path)
+            problems.clear(f"epoch {place}")
+        except MeshfoldError as error:
+            problems.report(f"epoch {place}", f"{place} not rotated: {error}")
 
     def _require_admin(self, sender: Identity, to: str, pattern: str = ">") -> None:
         require_admin(self._runtime.book, sender, to, (pattern,))

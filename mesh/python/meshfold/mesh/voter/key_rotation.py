@@ -27,7 +27,6 @@ class RotationPlan:
     def __init__(self, *, age_ms_max: int = AGE_MS_MAX, frames_max: int = FRAMES_MAX) -> None:
         self._age_ms_max = age_ms_max
         self._frames_max = frames_max
-        self._root_ms: int | None = None
         #: route -> (producer and incarnation -> frames), and frames at the last rotation
         self._frames: dict[Path, dict[tuple[bytes, bytes], int]] = {}
         self._base: dict[Path, int] = {}
@@ -46,19 +45,18 @@ class RotationPlan:
 
     def rotated(self, path: Path, now_ms: int) -> None:
         """Note that a node of the key tree got a new epoch. The counts below it start again."""
-        if not path:
-            self._root_ms = now_ms
         for route, lives in self._frames.items():
             if route[: len(path)] == path:
                 if self._is_full(route):
                     self._caused[_most(lives)] = now_ms
                 self._base[route] = sum(lives.values())
 
-    def due(self, now_ms: int) -> list[Path]:
-        """The nodes of the key tree to rotate now, a few at a time. The root covers every route."""
-        if self._root_ms is None:
-            self._root_ms = now_ms
-        if now_ms - self._root_ms >= self._age_ms_max:
+    def due(self, now_ms: int, root_age_ms: int = 0) -> list[Path]:
+        """The nodes of the key tree to rotate now, a few at a time. The root covers every route.
+
+        :param root_age_ms: how long the root has had its epoch; negative if that was dated by a clock that was ahead
+        """
+        if abs(root_age_ms) >= self._age_ms_max:
             return [()]
         self._caused = {who: at_ms for who, at_ms in self._caused.items() if now_ms - at_ms < CAUSED_MS}
         due: dict[bytes, Path] = {}

@@ -1,4 +1,4 @@
-"""Revokes logins at the broker, so that a node which lost a grant is disconnected before its login expires.
+"""Revokes logins at the broker, so that a node whose grant was revoked or has expired is disconnected before its login expires.
 
 The voter that leads does this, and keeps the revoked logins in the control log for the next one.
 It sends the servers a new account JWT that names login keys, each with a time: logins
@@ -13,6 +13,7 @@ import contextlib
 import os
 import time
 import zlib
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from meshfold.core.errors import MeshfoldError, NotLeader, TransportTimeout
@@ -54,6 +55,9 @@ class LoginRevoker:
         self._wake = asyncio.Event()
         #: whether the servers have the newest account
         self._pushed = not authority.revokes_logins
+        #: the login keys that keep their old login for `LEAD_S`; None unless logins were revoked just now
+        self._spared: frozenset[bytes] | None = None
+        self._changing = asyncio.Lock()
         self._closing = asyncio.Event()
         #: how often a server accepted a newer account
         self.pushed = 0
@@ -98,37 +102,71 @@ class LoginRevoker:
             self._pushed = not self._authority.revokes_logins
         self._term = term
 
-    async def _revoke(self) -> None:
-        await self._control.policy_store.lead()
-        await self._take_over()
-        revoked, now_s = self._control.policy_store.record.revoked, int(time.time())
-        fresh = revoked - self._authority.revocations_seen
-        if revoked != self._authority.revocations_seen:
-            holders = self._holders(fresh)
-            retired = {one.login_pub: _ends_s(one, now_s) for one in holders if one.node_pub in revoked}
-            logins = {one.login_pub: now_s for one in holders if one.node_pub not in revoked}
-            left = [one for one in holders if self._runtime.book.grants_of(one.tag)]
-            spare = frozenset(one.login_pub for one in left) & logins.keys()
-            # With a clock that is ahead, logins that still hold would seem to have expired.
-            ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
-            await asyncio.to_thread(
-                self._authority.revoke_logins, revoked, logins, ended_s, retired=retired, spare=spare
-            )
-            self._pushed = False
+    async def end_logins(self, until_s: Mapping[Identity, int]) -> None:
+        """Refuse the logins that members got until a time, in seconds since 1970. Call it after `PolicyStore.lead`.
+
+        It is in the log on return, and the servers are told soon. Raises as the log, and `OSError`.
+        """
+        async with self._changing:
             try:
-                await self._log.put(LOGINS_KEY, zlib.compress(self._authority.dump_revoked()))
-                # The policy goes first, so that a node knows why it is disconnected.
-                await self._pause(POLICY_S)
-                await self._runtime.transport.barrier()
-                await self._push()
-                if spare:
-                    await self._pause(LEAD_S)
+                await self._take_over()
+                await self._record(self._authority.revocations_seen, until_s, ())
             finally:
-                if spare:
-                    await asyncio.to_thread(self._authority.revoke_logins, revoked, {}, ended_s)
-                    self._pushed = False
-        if not self._pushed:
-            await self._push()
+                self._wake.set()
+
+    async def _revoke(self) -> None:
+        async with self._changing:
+            try:
+                await self._control.policy_store.lead()
+                await self._take_over()
+                await self._record_revocations()
+                if self._spared is not None:
+                    # The policy goes first, so that a node knows why it is disconnected.
+                    await self._pause(POLICY_S)
+                    await self._runtime.transport.barrier()
+                    await self._push()
+                    if self._spared:
+                        await self._pause(LEAD_S)
+            finally:
+                await self._end_sparing()
+            if not self._pushed:
+                await self._push()
+
+    async def _record_revocations(self) -> None:
+        """Record the logins that the policy revokes since the last call."""
+        revoked = self._control.policy_store.record.revoked
+        if revoked != self._authority.revocations_seen:
+            holders = self._holders(revoked - self._authority.revocations_seen)
+            retired = [one for one in holders if one.node_pub in revoked]
+            until_s = {one: int(time.time()) for one in holders if one.node_pub not in revoked}
+            await self._record(revoked, until_s, retired)
+
+    async def _record(
+        self, revoked: frozenset[bytes], until_s: Mapping[Identity, int], retired: Iterable[Identity]
+    ) -> None:
+        """Write revoked logins to the authority's folder and to the log. Those of nodes with grants left are spared for now."""
+        now_s = int(time.time())
+        with_grants = frozenset(one.login_pub for one in until_s if self._runtime.book.grants_of(one.tag))
+        self._spared = with_grants | (self._spared or frozenset())
+        # With a clock that is ahead, logins that still hold would seem to have expired.
+        ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
+        await asyncio.to_thread(
+            self._authority.revoke_logins,
+            revoked,
+            {one.login_pub: seconds for one, seconds in until_s.items()},
+            ended_s,
+            retired={one.login_pub: _ends_s(one, now_s) for one in retired},
+            spare=self._spared,
+        )
+        self._pushed = False
+        await self._log.put(LOGINS_KEY, zlib.compress(self._authority.dump_revoked()))
+
+    async def _end_sparing(self) -> None:
+        """Write an account that refuses the spared logins, too."""
+        if self._spared:
+            await asyncio.to_thread(self._authority.revoke_logins, self._authority.revocations_seen, {}, 0)
+            self._pushed = False
+        self._spared = None
 
     def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
         """The members that revocations concern: by their key, one of their grants, or a link above it."""

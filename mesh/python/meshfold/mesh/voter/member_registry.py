@@ -52,6 +52,11 @@ class MemberRegistry:
                 return identity
         return None
 
+    def by_tag(self, tag: bytes) -> Identity | None:
+        """The member with a tag, as far as this voter has applied the log."""
+        saved = self._log.state.values.get(PREFIX + tag.hex())
+        return None if saved is None else Identity.parse(saved.value)
+
     def is_recorded(self, identity: Identity) -> bool:
         """Whether the log has this very record: as the member's newest, or as the one before, which it may still use."""
         saved = (self._log.state.values.get(prefix + identity.tag.hex()) for prefix in (PREFIX, FORMER))

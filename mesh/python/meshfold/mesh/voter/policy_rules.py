@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from meshfold.core.model.registry import Action
 from meshfold.core.ports import Versioned
-from meshfold.mesh.enrolment.link_grants import carried
+from meshfold.mesh.enrolment.link_grants import carried, carries
 from meshfold.security import Epochs, Grant, Identity, PolicyRecord
+from meshfold.security.capability import pattern_covers
 from meshfold.security.epochs import DEPTH
-from meshfold.security.key_tree import KEYED, path_of
+from meshfold.security.key_tree import KEYED, key_classes, path_of
 
-__all__ = ("Path", "ended_revocations", "follows", "paths_of", "shreddable_below")
+__all__ = (
+    "Path",
+    "ended_revocations",
+    "follows",
+    "loses_rights",
+    "lost_paths",
+    "paths_of",
+    "shreddable_below",
+    "topmost",
+)
 
 #: A revocation is dropped this long after it became pointless. No clock of the mesh is further behind.
 ENDED_MS: Final = 3_600_000
@@ -61,9 +72,39 @@ def paths_of(grant: Grant) -> list[Path]:
     paths = {path_of(one.pattern) for one in grant.capabilities if one.actions & KEYED}
     # The other site of a link has keys, even if the link has none.
     paths.update(map(path_of, carried([grant])))
-    return sorted(
-        path for path in paths if not any(path != other and path[: len(other)] == other for other in paths)
-    )
+    return topmost(paths)
+
+
+def topmost(paths: Iterable[Path]) -> list[Path]:
+    """Those of the nodes that are not below another one."""
+    given = set(paths)
+    return sorted(path for path in given if not any(path[:size] in given for size in range(len(path))))
+
+
+def loses_rights(ended: Grant, remaining: Sequence[Grant]) -> bool:
+    """Whether a grant allowed an action that none of the holder's remaining grants allows on its whole pattern."""
+    return any(one.actions & ~_allowed(remaining, one.pattern) for one in ended.capabilities)
+
+
+def lost_paths(ended: Grant, remaining: Sequence[Grant]) -> list[Path]:
+    """The nodes of the key tree of which a grant gave a key that the holder's remaining grants do not give."""
+    patterns = [pattern for pattern in carried([ended]) if not carries(remaining, pattern)]
+    patterns += [
+        capability.pattern
+        for capability in ended.capabilities
+        if key_classes(capability.actions) - key_classes(_allowed(remaining, capability.pattern))
+    ]
+    return topmost(map(path_of, patterns))
+
+
+def _allowed(grants: Iterable[Grant], pattern: str) -> Action:
+    """The actions that grants allow on every address of a pattern. Caveats change neither keys nor logins."""
+    actions = Action(0)
+    for grant in grants:
+        for capability in grant.capabilities:
+            if pattern_covers(capability.pattern, pattern):
+                actions |= capability.actions
+    return actions
 
 
 def shreddable_below(epochs: Epochs, paths: Iterable[Path]) -> list[Path]:

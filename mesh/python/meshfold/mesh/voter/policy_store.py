@@ -19,6 +19,7 @@ from meshfold.mesh.enrolment.voter_state import VoterState
 from meshfold.mesh.runtime.policy_sync import PolicySync
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.voter.credential_renewal import GRANTS
 from meshfold.mesh.voter.key_rotation import RotationPlan
 from meshfold.mesh.voter.last_signed import Rank
 from meshfold.mesh.voter.policy_rules import (
@@ -47,6 +48,8 @@ POLICY_KEY: Final = "policy"
 #: The log keys of the voter list in force, and of the next one while a change is under way.
 VOTERS_KEY: Final = "voters/list"
 NEXT_KEY: Final = "voters/next"
+#: The log key with the time at which the root's first epoch began, in ms since 1970. The record dates only later ones.
+FIRST_EPOCH_KEY: Final = "first-epoch"
 #: Prefix of the log keys of former raises, which grants for earlier epochs need.
 PAST_PREFIX: Final = "epochs/"
 #: Former raises that are kept. Keys of epochs before them open nothing any more.
@@ -81,6 +84,8 @@ class PolicyStore:
         self._signing = signing
         self._changing = asyncio.Lock()
         self._leading = asyncio.Lock()
+        #: held from the decision that keys are too old until they are rotated, so that two causes make one rotation
+        self.choosing_rotations = asyncio.Lock()
         #: the term in which this voter verified that it has every key
         self._verified_term = 0
         self._version = self._voters_version = 0
@@ -229,6 +234,11 @@ class PolicyStore:
                     self.record, self._version = PolicyRecord.parse(saved.value), saved.version
         raise NoQuorum("the policy was changed by others all the time", group=GROUP)
 
+    def grants_with_keys(self, tag: bytes) -> list[Grant]:
+        """The valid grants of a node that the log has. Only these get keys, because the end of others would not be noticed."""
+        logged = self._log.state.values
+        return [grant for grant in self._runtime.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
+
     def packet_for(self, grantee: Identity, grants: Iterable[Grant]) -> bytes:
         """Make a key packet with the keys that the grants entitle to."""
         self.packets += 1
@@ -281,17 +291,33 @@ class PolicyStore:
         """
         return self._runtime.clock.stamp() >> 16
 
-    async def rotate(self, path: Path, *, lead_ms: int = LEAD_MS) -> PolicyRecord:
-        """Begin a new epoch for a node of the key tree, and distribute its keys."""
+    async def rotate(self, *paths: Path, lead_ms: int = LEAD_MS, members: bool = False) -> PolicyRecord:
+        """Begin new epochs for nodes of the key tree, with one change of the record, and distribute their keys.
+
+        :param members: whether the members' key is replaced, too
+        """
+        if members:
+            await self._draw_members()
         at_ms = self._stamped_ms() + lead_ms
 
         def raised(record: PolicyRecord) -> PolicyRecord:
-            return replace(record, epochs=self._raised(record.epochs, [path], record.policy_epoch, at_ms))
+            return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
 
         record = await self.change(raised)
-        self.plan.rotated(path, self._runtime.clock.mono_ms())
-        await self._announce([path], members=False)
+        for path in paths:
+            self.plan.rotated(path, self._runtime.clock.mono_ms())
+        await self._announce(list(paths), members=members)
         return record
+
+    async def root_age_ms(self) -> int:
+        """How long the root has had its epoch, by the wall clock. Raises as the log."""
+        now_ms = self._runtime.clock.now_ms()
+        since_ms, (epoch,) = self.record.epochs.timeline(())[-1]
+        if epoch > 0:
+            return now_ms - since_ms
+        if FIRST_EPOCH_KEY not in self._log.state.values:
+            await self._log.compare_and_set(FIRST_EPOCH_KEY, str(now_ms).encode(), 0)
+        return now_ms - int(self._log.state.values[FIRST_EPOCH_KEY].value)
 
     async def _draw_members(self) -> int:
         """Generate the next members' key, and return when it begins. The voters that sign the next record fetch it."""
@@ -447,7 +473,7 @@ class PolicyStore:
         runtime = self._runtime
         for tag in runtime.directory.tags():
             grantee = runtime.directory.lookup(tag)
-            grants = runtime.book.grants_of(tag)
+            grants = self.grants_with_keys(tag)
             if grantee is None or not grants or runtime.directory.gone(tag, SILENT_S):
                 continue
             if members or self._concerned(grants, paths):

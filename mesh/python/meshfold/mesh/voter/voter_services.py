@@ -25,6 +25,7 @@ from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.former_issuers import FormerIssuers
+from meshfold.mesh.voter.grant_expiry import GrantExpiry
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.key_handlers import KeyHandlers
 from meshfold.mesh.voter.login_revoker import LoginRevoker
@@ -43,6 +44,8 @@ LEAD_S: Final = 0.5
 FOLDER_S: Final = 5.0
 #: Seconds between two updates of the expected members, and the time for the last one.
 EXPECTED_S: Final = 1.0
+#: Seconds between two searches for grants that have expired.
+EXPIRY_S: Final = 1.0
 
 
 class VoterServices:
@@ -78,9 +81,11 @@ class VoterServices:
         #: None until `open`, and on a node that is not a voter
         self.control: Control | None = None
         self.login_revoker: LoginRevoker | None = None
+        self.grant_expiry: GrantExpiry | None = None
         self.expected: ExpectedMembers | None = None
         self._contacts: ContactHandlers | None = None
         self._store: StoreHandlers | None = None
+        self._grants: GrantHandlers | None = None
         self._keys: KeyHandlers | None = None
         self._admissions: Admissions | None = None
         self._jobs: list[asyncio.Task[None]] = []
@@ -101,7 +106,7 @@ class VoterServices:
         self._contacts = ContactHandlers(
             runtime, responder, self._bridges, control.members, self.expected, self._clock_check
         )
-        grants = GrantHandlers(runtime, requester, responder, leader, control)
+        grants = self._grants = GrantHandlers(runtime, requester, responder, leader, control)
         MemberHandlers(runtime, leader, control, grants.revoking)
         leader.answers("site_vouch", lambda sender, args: self._sites(control).vouch(sender, args))
         leader.answers("site_open", lambda sender, args: self._sites(control).open(sender, args))
@@ -174,9 +179,19 @@ class VoterServices:
         # An earlier run may have ended before it had erased all shredded keys.
         self._on_policy(self._runtime.policy.record)
         self._keys.start()
-        if self._store is not None:
-            self._store.start()
+        assert self._store is not None and self._grants is not None
+        self._store.start()
         self.login_revoker = LoginRevoker(self._runtime, self.control, self._clock_check)
+        self.grant_expiry = GrantExpiry(
+            self._runtime,
+            self.control,
+            self._clock_check,
+            self.login_revoker,
+            notify=self._grants.notify,
+            check_consumers=self._store.consumer_check.soon,
+        )
+        self._repeat("expired grants", EXPIRY_S, self.grant_expiry.end_expired)
+        self._repeat("consumers", EXPIRY_S, self._store.consumer_check.run_if_due)
         self._repeat("issuer", FOLDER_S, partial(self._follow_folder, self.control, self._admissions))
         await self._admissions.server.start()
 
@@ -250,6 +265,7 @@ class VoterServices:
         self.control = self.login_revoker = self.expected = self._contacts = self._keys = self._admissions = (
             None
         )
+        self.grant_expiry = self._grants = None
         self._runtime.directory.is_recorded = lambda identity: False
         if control is not None:
             await control.close()

@@ -39,6 +39,7 @@ from meshfold.mesh.runtime.authorization import grants_about, require_action, re
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.runtime.work_names import JOURNALS, TaskName
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
+from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.scrubber import Scrubber
@@ -76,6 +77,7 @@ class StoreHandlers:
         self._stream = Stream(runtime)
         self._keeper = StreamKeeper(runtime, self._catalog, self._stream)
         self._scrubber = Scrubber(runtime, self._keeper, self._stream)
+        self.consumer_check = ConsumerCheck(runtime, log, self._catalog, self._stream)
         self._consumers: dict[bytes, set[str]] = {}
         self._jobs: list[asyncio.Task[None]] = []
         handlers.answers("durable_declare", self.declare)

@@ -17,7 +17,7 @@ import msgspec
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
 from meshfold.mesh.durable.entry_reader import HEARTBEAT_S
-from meshfold.mesh.durable.jetstream import NO_MESSAGE, JetStream, not_enabled
+from meshfold.mesh.durable.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
 from meshfold.mesh.durable.messages import Anchor
 from meshfold.mesh.runtime.runtime import Runtime
 
@@ -118,6 +118,7 @@ class _Answer(msgspec.Struct):
     message: StoredMessage | None = None
     num_pending: int = 0
     delivered: dict[str, Any] = {}
+    config: dict[str, Any] = {}
 
 
 class Stream:
@@ -302,6 +303,29 @@ class Stream:
     def consumer_name(reader: bytes, inbox: str) -> str:
         """The name of a consumer. It is the same if two voters answer one query."""
         return f"{reader.hex()}-{inbox[:14]}"
+
+    @staticmethod
+    def reader_of(consumer: str) -> bytes | None:
+        """The tag of the node that a consumer delivers to; None if no voter chose its name."""
+        named = re.fullmatch(r"([0-9a-f]{16})-[0-9a-f]{14}", consumer)
+        return bytes.fromhex(named[1]) if named else None
+
+    async def consumer_subjects(self, name: str, consumer: str) -> list[str]:
+        """Return the subjects that a consumer delivers; none if it is gone, or delivers all messages."""
+        info = await self._about_consumer(f"CONSUMER.INFO.{name}.{consumer}")
+        return list(info.config.get("filter_subjects") or ())
+
+    async def delete_consumer(self, name: str, consumer: str) -> None:
+        """Remove a consumer, if it is there."""
+        await self._about_consumer(f"CONSUMER.DELETE.{name}.{consumer}")
+
+    async def _about_consumer(self, what: str) -> _Answer:
+        try:
+            return await self._call(what, _Answer)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") == NO_CONSUMER:
+                return _Answer()
+            raise
 
     async def consumers(self, name: str) -> set[str]:
         """Return the names of all consumers."""

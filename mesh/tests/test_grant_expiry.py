@@ -1,0 +1,405 @@
+"""When a grant expires and no other covers its rights, its keys are rotated, and its logins and consumers end."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import KeyMissing, NoQuorum
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Node
+from meshfold.mesh.enrolment import MemberFolder, identity_of
+from meshfold.mesh.enrolment.link_grants import link_capabilities
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node import credentials
+from meshfold.mesh.transport import NatsTransport
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.grant_expiry import ENDED
+from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
+from meshfold.security import Authority, Capability, Grant, Issuer
+from storing import COUNTS, READING, collect, eventually, store, values
+from test_login_revocation import authority_of, client_of, joined, refused
+from voting import NAMES, Voters
+from waiting import WAIT_S, until
+from wrong_clocks import DAY_S, set_clock, start_with
+
+#: The grants of these tests last so long, and have expired at the second time. In seconds.
+VALID_S = 600
+LATER_S = 660
+LEVEL = route("edge", "tank", "level", schema=Schema.int())
+EDGE = ("read", "logical", "edge")
+BELOW_EDGE = "read.logical.edge.>"
+
+
+@pytest.fixture(autouse=True)
+def clocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes have clocks that a test can set, and voters look for expired grants often."""
+    start_with(monkeypatch, ())
+    monkeypatch.setattr("meshfold.mesh.voter.voter_services.EXPIRY_S", 0.02)
+
+
+def control_of(voter: Node) -> Control:
+    assert voter.session.voter.control is not None
+    return voter.session.voter.control
+
+
+def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:
+    """Path and epoch of each rotation in the policy."""
+    return [(one.path, one.epoch) for one in control_of(voter).policy_store.record.epochs.raises]
+
+
+def members_epoch(voter: Node) -> int:
+    return control_of(voter).policy_store.tree.store.members()[-1][0]
+
+
+async def issue(
+    mesh: LocalMesh,
+    operator: Node,
+    node_pub: bytes,
+    pattern: str,
+    actions: Action = READING,
+    seconds: int = VALID_S,
+) -> Grant:
+    grant = authority_of(mesh).issuer.issue_grant(
+        node_pub,
+        (Capability(actions, pattern),),
+        not_after_ms=(int(time.time()) + seconds) * 1000,
+        depth_left=1,
+    )
+    await operator.session.voter_client.ask("grant_issue", {"grant": grant.raw.hex()}, WAIT_S)
+    return grant
+
+
+async def ended(voter: Node, *grants: Grant) -> None:
+    """Wait until a voter has dealt with expired grants."""
+    state = control_of(voter).log.state
+    await until(lambda: all(ENDED + grant.hash.hex() in state.values for grant in grants))
+
+
+async def cut_off(voter: Node, grant: Grant, client: NatsTransport) -> None:
+    """Wait until a voter has told the server of an expired grant, and check that the client's login is refused."""
+    await ended(voter, grant)
+    revoker: Any = voter.session.voter.login_revoker
+    await until(lambda: revoker.pushed and revoker._pushed and revoker._spared is None)
+    assert await refused(client)
+
+
+def guest_of(folder: MemberFolder) -> Node:
+    return Node.open("guest", context=folder.path / "context.json")
+
+
+def login_of(folder: MemberFolder) -> str:
+    return (folder.path / "login.jwt").read_text()
+
+
+def outsider_of(mesh: LocalMesh) -> bytes:
+    """The key of a node that has no grant."""
+    assert mesh.context is not None
+    mesh.node("outsider")
+    return identity_of(mesh.context, "outsider").node_pub
+
+
+@pytest.mark.parametrize("pattern", [LEVEL.address, BELOW_EDGE, ">"])
+async def test_the_keys_of_an_expired_grant_open_no_new_events(
+    mesh: LocalMesh, tmp_path: Path, pattern: str
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator, mesh.node("edge") as edge:
+        folder = await joined(mesh, tmp_path / "guest")
+        grant = await issue(mesh, operator, folder.keys.node_pub, pattern)
+        async with guest_of(folder) as guest:
+            kept = guest.session.runtime.keyring
+        await edge.share(LEVEL).ready(WAIT_S)
+        reader = await hub.read(LEVEL).ready(WAIT_S)
+        sealing = edge.session.runtime
+        before = sealing.keyring.key_for("d", LEVEL.addr, sealing.clock.now_ms())[2]
+        kept.key_at("d", LEVEL.addr, before)
+
+        for node in (edge, operator, hub):
+            set_clock(node, LATER_S)
+        await ended(hub, grant)
+        await until(
+            lambda: sealing.keyring.epochs.vector(LEVEL.addr.tokens, sealing.clock.now_ms()) != before
+        )
+        kept.set_epochs(sealing.keyring.epochs, 1, sealing.clock.now_ms())
+        with pytest.raises(KeyMissing):
+            kept.key_for("d", LEVEL.addr, sealing.clock.now_ms())
+        assert members_epoch(hub) == 1
+        edge.graph.publish(LEVEL, 1)
+        await until(lambda: reader.counters["delivered"] == 1)
+
+
+async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_grant(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(credentials, "GRANTLESS_S", 0.05)
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        folder = await joined(mesh, tmp_path / "guest")
+        grant = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.OWN)
+        async with guest_of(folder) as guest:
+            runtime = guest.session.runtime
+            stolen = login_of(folder)
+            assert not await refused(client_of(mesh, folder, stolen))
+            for node in (guest, operator, hub):
+                set_clock(node, LATER_S)
+            await cut_off(hub, grant, client_of(mesh, folder, stolen))
+            await until(lambda: runtime.transport.narrow and not runtime.grants)
+            assert not control_of(hub).policy_store.record.revoked
+
+            again = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.OWN, DAY_S)
+            await until(lambda: list(runtime.grants) == [again.hash] and not runtime.transport.narrow)
+            await guest.share(LEVEL).ready(WAIT_S)
+
+
+async def test_a_holder_goes_on_with_its_other_grants_and_forgets_the_expired_one(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.voter.login_revoker.LEAD_S", 0.1)
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        folder = await joined(mesh, tmp_path / "guest", (int(READING), COUNTS.address))
+        lent = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.WRITE_REQUEST)
+        async with guest_of(folder) as guest:
+            runtime = guest.session.runtime
+            stolen = login_of(folder)
+            for node in (guest, operator, hub):
+                set_clock(node, LATER_S)
+            await cut_off(hub, lent, client_of(mesh, folder, stolen))
+            await until(lambda: lent not in folder.enrolment().grants and lent.hash not in runtime.grants)
+            await until(lambda: runtime.transport.connected and not runtime.transport.narrow)
+            assert len(runtime.grants) == 1
+        assert rotations(hub) == [], "the grant gave no key"
+        assert members_epoch(hub) == 0
+
+
+async def test_a_grant_that_another_covers_ends_without_any_effect(mesh: LocalMesh, tmp_path: Path) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        folder = await joined(mesh, tmp_path / "guest")
+        grant = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address)
+        covering = [
+            await issue(mesh, operator, folder.keys.node_pub, BELOW_EDGE, action, 2 * LATER_S)
+            for action in (Action.META_READ, Action.PAYLOAD_OPEN)
+        ]
+        record = control_of(hub).policy_store.record
+        set_clock(hub, LATER_S)
+        await ended(hub, grant)
+        assert control_of(hub).policy_store.record == record
+        assert not authority_of(mesh).revokes_logins
+
+        set_clock(hub, 3 * LATER_S)
+        await ended(hub, *covering)
+        assert rotations(hub) == [(EDGE, 1)]
+
+
+async def test_grants_that_expired_without_a_voter_cause_one_rotation_and_none_at_the_next_start(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub"), mesh.node("operator") as operator:
+        folder = await joined(mesh, tmp_path / "guest")
+        grants = [
+            await issue(mesh, operator, node_pub, pattern)
+            for node_pub in (folder.keys.node_pub, outsider_of(mesh))
+            for pattern in (LEVEL.address, BELOW_EDGE)
+        ]
+        async with guest_of(folder):
+            stolen = login_of(folder)
+    for _ in range(2):
+        start_with(monkeypatch, (LATER_S,))
+        async with mesh.node("hub") as hub:
+            await ended(hub, *grants)
+            assert hub.session.voter.grant_expiry is not None
+            await hub.session.voter.grant_expiry.end_expired()
+            assert rotations(hub) == [(EDGE, 1)]
+            assert members_epoch(hub) == 1
+            await cut_off(hub, grants[0], client_of(mesh, folder, stolen))
+
+
+async def test_the_next_leader_finishes_an_end_without_a_second_rotation(
+    three: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise NoQuorum("the leader fails after the rotation", group="")
+
+    voters = Voters(three)
+    await voters.start(*NAMES)
+    try:
+        await voters.lead("hub")
+        folder = await joined(three, tmp_path / "guest")
+        async with three.node("operator") as operator:
+            grant = await issue(three, operator, folder.keys.node_pub, BELOW_EDGE)
+        async with guest_of(folder):
+            stolen = login_of(folder)
+        monkeypatch.setattr(voters.nodes["hub"].session.voter.login_revoker, "end_logins", fail)
+        for node in voters.nodes.values():
+            set_clock(node, LATER_S)
+        await until(lambda: any(map(rotations, voters.nodes.values())))
+        await voters.stop("hub")
+        leader = voters.nodes[await voters.leader()]
+        await ended(leader, grant)
+        assert rotations(leader) == [(EDGE, 1)]
+        await cut_off(leader, grant, client_of(three, folder, stolen))
+    finally:
+        await voters.stop(*voters.nodes)
+
+
+async def test_a_delegated_grant_that_was_only_shown_in_passing_is_ended_too(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        folder = await joined(mesh, tmp_path / "guest", (int(READING), COUNTS.address))
+        giver = operator.session.runtime.keys
+        parent = await issue(mesh, operator, giver.node_pub, BELOW_EDGE, READING | Action.DELEGATE, DAY_S)
+        passed_on = parent.attenuate(
+            giver,
+            folder.keys.node_pub,
+            (Capability(READING, LEVEL.address),),
+            not_after_ms=(int(time.time()) + VALID_S) * 1000,
+        )
+        # As after a heartbeat: the voter knows the grant, but the query for keys does not name it.
+        hub.session.runtime.add_grants(folder.enrolment().identity, [passed_on.raw])
+        async with guest_of(folder) as guest:
+            guest.session.runtime.keyring.key_for("d", LEVEL.addr)
+        set_clock(hub, LATER_S)
+        await ended(hub, passed_on)
+        assert rotations(hub) == [(LEVEL.addr.tokens, 1)]
+
+
+async def test_a_shreddable_route_below_an_expired_prefix_gets_new_keys(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        await control_of(hub).policy_store.declare_shreddable(LEVEL.addr)
+        grant = await issue(mesh, operator, outsider_of(mesh), BELOW_EDGE)
+        set_clock(hub, LATER_S)
+        await ended(hub, grant)
+        assert rotations(hub)[-2:] == [(EDGE, 1), (LEVEL.addr.tokens, 2)]
+
+
+async def test_a_grant_that_a_wrong_clock_ended_is_ended_again_at_its_time(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        folder = await joined(mesh, tmp_path / "guest")
+        grant = await issue(mesh, operator, folder.keys.node_pub, BELOW_EDGE)
+        set_clock(hub, DAY_S)
+        await ended(hub, grant)
+        set_clock(hub, 0)
+        await until(lambda: ENDED + grant.hash.hex() not in control_of(hub).log.state.values)
+        async with guest_of(folder):
+            stolen = login_of(folder)
+        assert not await refused(client_of(mesh, folder, stolen))
+        set_clock(hub, LATER_S)
+        await ended(hub, grant)
+        assert rotations(hub)[-1] == (EDGE, 2)
+        await cut_off(hub, grant, client_of(mesh, folder, stolen))
+
+
+async def test_the_grant_of_a_node_that_is_switched_off_needs_no_rotation_beside_the_weekly_one(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with mesh.node("hub") as hub:
+        await until(lambda: "first-epoch" in control_of(hub).log.state.values)
+        folder = await joined(mesh, tmp_path / "guest", (int(READING), ">"))
+    start_with(monkeypatch, (25 * DAY_S,))
+    async with mesh.node("hub") as hub:
+        await until(lambda: rotations(hub))
+        set_clock(hub, 31 * DAY_S)
+        await ended(hub, *folder.enrolment().grants)
+        assert rotations(hub) == [((), 1)]
+        assert members_epoch(hub) == 0
+
+
+async def test_the_age_of_the_root_key_counts_over_restarts_of_the_voter(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    epochs: list[int] = []
+    for day in (0, 6, 12, 18, 24):
+        start_with(monkeypatch, (day * DAY_S,))
+        async with mesh.node("hub") as hub:
+            assert hub.session.voter._keys is not None
+            await hub.session.voter._keys._rotate_due()
+            epochs.append(control_of(hub).policy_store.record.epochs.timeline(())[-1][1][0])
+    assert epochs == [0, 0, 1, 1, 2]
+
+
+async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTransport:
+    """Have a consumer of `COUNTS` deliver to a client with the login that can only ask the voters."""
+    listener = client_of(mesh, folder, (folder.path / "narrow.jwt").read_text())
+    await listener.connect()
+    runtime = guest.session.runtime
+    token = os.urandom(16).hex()
+    await listener.subscribe(f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}", lambda message: None)
+    await listener.barrier()
+    query = {"routes": [COUNTS.address], "inbox": token, "after": [0, 0], "since_ns": 0}
+    await guest.session.voter_client.ask("durable_follow", query, WAIT_S)
+    return listener
+
+
+async def readers_at(voter: Node) -> set[bytes]:
+    """The tags of the nodes that have consumers."""
+    handlers: Any = voter.session.voter._store
+    stream = handlers._stream
+    return {stream.reader_of(name) for name in await stream.consumers(await stream.find())}
+
+
+@pytest.mark.parametrize("end", ["expires", "is revoked", "expires without a voter"])
+async def test_consumers_end_with_their_grant_and_those_of_others_stay(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator, mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, [1])
+        await issue(mesh, operator, outsider_of(mesh), COUNTS.address, seconds=DAY_S)
+        folder = await joined(mesh, tmp_path / "guest")
+        grant = await issue(mesh, operator, folder.keys.node_pub, COUNTS.address)
+        async with guest_of(folder) as guest:
+            listener = await follow(mesh, folder, guest)
+        async with mesh.node("outsider") as other:
+            events = collect(other)
+            await other.read(COUNTS, since="first").ready(WAIT_S)
+            await eventually(lambda: values(events) == [1])
+            try:
+                assert grant.tag in await readers_at(hub)
+                if end == "is revoked":
+                    await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+                elif end == "expires":
+                    for node in (other, edge, operator, hub):
+                        set_clock(node, LATER_S)
+                else:
+                    await hub.__aexit__(None, None, None)
+                    start_with(monkeypatch, (LATER_S,))
+                    await hub.__aenter__()
+                async with asyncio.timeout(WAIT_S):
+                    while grant.tag in (readers := await readers_at(hub)):
+                        pass
+                assert other.session.runtime.identity.tag in readers
+            finally:
+                await listener.close()
+
+
+def grant_of(*capabilities: Capability) -> Grant:
+    issuer = Issuer.generate(Authority.generate(bytes(16)), not_before_ms=0, not_after_ms=1)
+    return issuer.issue_grant(issuer.certificate.grant_pub, capabilities, not_after_ms=1)
+
+
+def test_only_the_rights_and_keys_that_no_remaining_grant_gives_are_lost() -> None:
+    reading = grant_of(Capability(READING, BELOW_EDGE))
+    narrower = grant_of(Capability(READING, LEVEL.address))
+    metadata = grant_of(Capability(Action.META_READ, ">"))
+    owning = grant_of(Capability(Action.OWN, BELOW_EDGE))
+    assert not loses_rights(narrower, [reading])
+    assert lost_paths(narrower, [reading]) == []
+    for remaining in (narrower, metadata):
+        assert loses_rights(reading, [remaining])
+        assert lost_paths(reading, [remaining]) == [EDGE]
+    assert loses_rights(reading, [owning])
+    assert lost_paths(reading, [owning]) == [], "an owner has every key"
+    assert lost_paths(owning, [reading]) == [EDGE]
+
+
+def test_the_keys_that_a_link_passed_to_another_site_are_lost_with_its_grant() -> None:
+    (capabilities,) = link_capabilities("ab12", [BELOW_EDGE], [], blind=True)
+    link = grant_of(*capabilities)
+    assert lost_paths(link, [grant_of(Capability(Action.REPLAY_READ, ">"))]) == [EDGE]
+    assert lost_paths(link, [grant_of(*capabilities)]) == []
