@@ -243,7 +243,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owns = iter([True, False])
-    monkeypatch.setattr("meshfold.mesh.voter.store.ledger.Ledger._owns", lambda *_: next(owns, True))
+    monkeypatch.setattr("meshfold.mesh.voter.store.owners.Owners.owned", lambda *_: next(owns, True))
     monkeypatch.setattr("meshfold.mesh.voter.store.ledger.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
@@ -275,7 +275,11 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
 
 
 @pytest.mark.slow
-async def test_a_revoked_producer_stays_readable_and_can_add_nothing(mesh: LocalMesh) -> None:
+async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The reader is to see the entry before the voter removes it.
+    monkeypatch.setattr("meshfold.mesh.voter.store.ledger.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:

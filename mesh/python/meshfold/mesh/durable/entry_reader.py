@@ -1,7 +1,10 @@
-"""`EntryReader`: the messages of the stream, in order, from a push consumer without acknowledgements.
+"""`EntryReader`: the messages of the stream, in order, from a push consumer.
 
 A consumer numbers its deliveries, and sends heartbeats. If a number is missing or it falls silent, the reader gets a new one that
 begins after the last message taken. Flow control is answered when the messages before it were taken.
+
+The server's flow control does not count the bytes of subjects. So a consumer of subjects that members choose has a window of messages
+as well, which is moved by acknowledgements.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from meshfold.mesh.durable.messages import Anchor, Following
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Header
 
-__all__ = ("HEARTBEAT_S", "RETRY_S", "Delivery", "EntryReader", "Lag")
+__all__ = ("HEARTBEAT_S", "RETRY_S", "WINDOW_MESSAGES", "Delivery", "EntryReader", "Lag")
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
@@ -37,6 +40,10 @@ RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
 #: Bytes that may wait here, each message counted with 256 more. The server's flow control normally stops it earlier.
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
+#: Messages on their way from a consumer with a window, and after how many it is moved. With 64 KiB of subject and of headers each, they
+#: are half of what a server buffers for a client.
+WINDOW_MESSAGES: Final = 256
+WINDOW_STEP: Final = WINDOW_MESSAGES // 4
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
 #: Seconds without a message or a heartbeat after which a reader does not know how far it is behind.
@@ -84,9 +91,10 @@ class Lag(NamedTuple):
 class _Consumer:
     """What has arrived from one consumer."""
 
-    def __init__(self, outages: int) -> None:
+    def __init__(self, outages: int, windowed: bool) -> None:
         self.outages = outages
-        #: deliveries, subjects for flow control, and None where the consumer had nothing left
+        self._windowed = windowed
+        #: deliveries, subjects for flow control and acknowledgements, and None where the consumer had nothing left
         self.queue: deque[Delivery | str | None] = deque()
         self.size_bytes = 0
         self.delivered = 0
@@ -108,6 +116,8 @@ class _Consumer:
                 self.queue.append(
                     Delivery(seq, time_ns, message.subject, message.data, message.headers, left)
                 )
+                if self._windowed and not number % WINDOW_STEP:
+                    self.queue.append(message.reply)
             return
         flow = message.reply or message.headers.get("Nats-Consumer-Stalled", "")
         last = message.headers.get("Nats-Last-Consumer", str(self.delivered))
@@ -121,6 +131,7 @@ class EntryReader:
     """Reads messages from the stream. One task at a time may use it.
 
     :param create: creates a consumer that delivers to this token of the node's inbox, and begins after the anchor
+    :param windowed: whether those consumers have a window
     """
 
     def __init__(
@@ -129,7 +140,10 @@ class EntryReader:
         jetstream: JetStream,
         create: Callable[[str, Anchor], Awaitable[Following]],
         after: Anchor,
+        *,
+        windowed: bool = False,
     ) -> None:
+        self._windowed = windowed
         self._runtime = runtime
         self._jetstream = jetstream
         self._create = create
@@ -194,7 +208,9 @@ class EntryReader:
 
     async def _open(self) -> None:
         await self.close()
-        runtime, token, consumer = self._runtime, os.urandom(16).hex(), _Consumer(self._jetstream.outages)
+        runtime = self._runtime
+        token = os.urandom(16).hex()
+        consumer = _Consumer(self._jetstream.outages, self._windowed)
         subject = f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}"
         self._subscription = await runtime.transport.subscribe(subject, partial(self._on_message, consumer))
         self.following = await self._create(token, self._after)

@@ -76,5 +76,5 @@ def permissions(
         # It could delete the stream that way.
         publish |= {subjects.inboxes, "$JS.FC.>"}
     if identity.tag in tags:
-        publish |= {"$JS.API.>", subjects.every("sc")}
+        publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("sc")}
     return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)))

@@ -188,6 +188,8 @@ class VoterServices:
             self._fail(error)
 
     def _on_policy(self, record: PolicyRecord) -> None:
+        if self._store is not None:
+            self._store.on_policy()
         if self.control is not None:
             store, writer = self.control.policy_store, self._runtime.store.restart_state.writer
             folder = store.tree.store.folder

@@ -7,6 +7,7 @@
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `signer/KEY` | a voter that has signed checkpoints |
+| `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
 
 from __future__ import annotations
@@ -15,8 +16,12 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 from meshfold.mesh.durable.messages import Anchor, Retention, Writer
+from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
+from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.store.usage import Usage
 from meshfold.mesh.voter.voter_log import VoterLog
+from meshfold.security import Grant, Identity, PolicyRecord
+from meshfold.security.grant_book import Policy
 
 __all__ = ("Catalog", "Head", "RouteRecord")
 
@@ -33,6 +38,10 @@ class Head(msgspec.Struct, frozen=True):
     counted: Anchor = Anchor()
     #: how often the broker has lost data
     losses: int = 0
+    #: everything behind `counted` was stored after this time, by the clock of a voter
+    after_ms: int = 0
+    #: earlier generations have removed the foreign messages up to this time, by the broker's clock
+    cleaned_ns: int = 0
 
 
 class RouteRecord(msgspec.Struct, frozen=True):
@@ -114,6 +123,33 @@ class Catalog:
     def signers(self) -> set[bytes]:
         """The public keys of all voters that have signed checkpoints, also of former ones."""
         return set(self._all("signer/", bytes).values())
+
+    def revoked_ms(self, item: bytes) -> int | None:
+        """When a link or a key was revoked, if that was saved."""
+        return self._get(f"revoked/{item.hex()}", int)
+
+    def dated_revocations(self) -> set[bytes]:
+        """The links and keys for which that was saved."""
+        return set(map(bytes.fromhex, self._all("revoked/", int)))
+
+    def policy(self) -> Policy | None:
+        """The revocations in the control log."""
+        saved = self._log.state.values.get(POLICY_KEY)
+        return None if saved is None else PolicyRecord.parse(saved.value).policy
+
+    def grants_of(self, holder: Identity) -> list[Grant]:
+        """The grants of a node in the control log, also those that have ended."""
+        records = (saved.value for saved in self._log.state.snapshot(GRANTS).values())
+        grants = (logged_grant(raw) for raw in records if holder.node_pub in raw)
+        return [grant for grant in grants if grant.tag == holder.tag]
+
+    async def put_revoked_ms(self, item: bytes, at_ms: int) -> None:
+        """Save when a link or a key was revoked."""
+        await self._put(f"revoked/{item.hex()}", at_ms)
+
+    async def remove_revoked_ms(self, item: bytes) -> None:
+        """Remove that time."""
+        await self._log.delete(f"{PREFIX}revoked/{item.hex()}")
 
     async def put_head(self, head: Head) -> None:
         """Save the head."""

@@ -41,6 +41,7 @@ from meshfold.mesh.runtime.work_names import JOURNALS, TaskName
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.scrubber import Scrubber
 from meshfold.mesh.voter.store.stream import Stream
 from meshfold.mesh.voter.store.usage import Usage
@@ -74,7 +75,8 @@ class StoreHandlers:
         self._runtime = runtime
         self._catalog = Catalog(log)
         self._stream = Stream(runtime)
-        self._keeper = StreamKeeper(runtime, self._catalog, self._stream)
+        self._revocations = RevocationTimes(runtime, self._catalog)
+        self._keeper = StreamKeeper(runtime, self._catalog, self._stream, self._revocations)
         self._scrubber = Scrubber(runtime, self._keeper, self._stream)
         self._consumers: dict[bytes, set[str]] = {}
         self._jobs: list[asyncio.Task[None]] = []
@@ -92,7 +94,12 @@ class StoreHandlers:
 
     def start(self) -> None:
         """Keep the stream from now on, whenever this voter leads."""
-        self._jobs = [self._runtime.loop.create_task(one.run()) for one in (self._keeper, self._scrubber)]
+        parts = (self._keeper, self._scrubber, self._revocations)
+        self._jobs = [self._runtime.loop.create_task(part.run()) for part in parts]
+
+    def on_policy(self) -> None:
+        """Note the time of new revocations."""
+        self._revocations.notice()
 
     def _require(self, sender: Identity, action: Action, route: object) -> Address:
         """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
@@ -189,7 +196,7 @@ class StoreHandlers:
                 since_ns, *(runtime.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses)
             )
         seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
-        subjects = sorted(runtime.subjects.route_any_site("s", address) for address in addresses)
+        subjects = sorted(self._stream.entries_subject(address.text) for address in addresses)
         backlog = await self._stream.consume(
             name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )

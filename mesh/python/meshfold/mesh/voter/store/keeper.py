@@ -18,11 +18,13 @@ from meshfold.mesh.durable.messages import Anchor, Following
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.ledger import Ledger
+from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.stream import Stream
+from msgspec import structs
 
 __all__ = ("StreamKeeper",)
 
-#: Seconds between two rounds of checkpoints, and between two checks of the whole stream.
+#: Seconds between two rounds of checkpoints, and between two checks of the stream.
 SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
 #: Messages after which other tasks get a turn.
@@ -37,10 +39,13 @@ _log = logging.getLogger("meshfold.mesh")
 class StreamKeeper:
     """Keeps the stream of a mesh. It sends nothing until a route is durable."""
 
-    def __init__(self, runtime: Runtime, catalog: Catalog, stream: Stream) -> None:
+    def __init__(
+        self, runtime: Runtime, catalog: Catalog, stream: Stream, revocations: RevocationTimes
+    ) -> None:
         self._runtime = runtime
         self._catalog = catalog
         self._stream = stream
+        self._revocations = revocations
         self._ledger: Ledger | None = None
         #: held while the ledger is checked, saved or replaced
         self._lock = asyncio.Lock()
@@ -70,7 +75,7 @@ class StreamKeeper:
 
     @contextlib.asynccontextmanager
     async def checked(self, address: str | None) -> AsyncGenerator[Ledger]:
-        """Lock the ledger, after checking the stream for one route, or with None for all. A missing stream is created.
+        """Lock the ledger, after checking the stream for one route, or with None for those whose turn it is. A missing stream is created.
 
         :raises NotLeader, NoQuorum: if this voter does not lead
         :raises MeshfoldError: as `JetStream.request`
@@ -81,21 +86,27 @@ class StreamKeeper:
             if ledger is None:
                 await self._catalog.put_signer(self._runtime.keys.node_pub)
                 if head is not None:
-                    ledger = Ledger(self._runtime, self._catalog, self._stream, head, term)
+                    ledger = self._open(head, term)
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
                 self._ledger = None
-                ledger = Ledger(
-                    self._runtime, self._catalog, self._stream, await self._begin(name, head), term
-                )
+                ledger = self._open(await self._begin(name, head), term)
             self._ledger = ledger
             self._opened.set()
             yield ledger
+
+    def _open(self, head: Head, term: int) -> Ledger:
+        return Ledger(self._runtime, self._catalog, self._stream, self._revocations, head, term)
 
     async def _begin(self, name: str | None, last: Head | None) -> Head:
         """Begin a generation."""
         reserved = sum(record.retention.size_bytes for record in self._catalog.routes().values())
         name = name or await self._stream.create(reserved)
-        head = Head(name, os.urandom(8).hex(), losses=0 if last is None else last.losses + 1)
+        head = Head(name, os.urandom(8).hex())
+        if last is not None:
+            cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._runtime.clock.now_ms() * 10**6)
+            head = structs.replace(
+                head, losses=last.losses + 1, after_ms=last.after_ms, cleaned_ns=cleaned_ns
+            )
         await self._catalog.put_head(head)
         if last is not None:
             what = "the broker has lost stored events; their producers store them again"
@@ -140,7 +151,7 @@ class StreamKeeper:
                 )
             )
 
-        reader = EntryReader(runtime, self._stream.jetstream, create, ledger.counted)
+        reader = EntryReader(runtime, self._stream.jetstream, create, ledger.counted, windowed=True)
         settled = checked = loop.time()
         try:
             while self.current is ledger:
@@ -184,6 +195,7 @@ class StreamKeeper:
         """Before this voter stops: store the last checkpoints, and save the ledger."""
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SETTLE_S), self._lock:
+                await self._revocations.save()
                 if (ledger := self.current) is not None:
                     await ledger.settle()
                     await ledger.save()

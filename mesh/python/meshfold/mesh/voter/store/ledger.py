@@ -2,6 +2,8 @@
 
 Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are removed, and a stream
 that has less has lost data.
+
+A message is counted only if its writer was entitled to store it. All others are foreign: they are removed, and push nothing out.
 """
 
 from __future__ import annotations
@@ -9,20 +11,22 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import OrderedDict, deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from meshfold.core import Address
-from meshfold.core.model.registry import Action
 from meshfold.mesh.durable.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.durable.entry_reader import Delivery
 from meshfold.mesh.durable.messages import Anchor, Declared
-from meshfold.mesh.durable.proofs import learn_writer
 from meshfold.mesh.enrolment.link_grants import is_mirror
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog, Head
+from meshfold.mesh.voter.store.foreign import ForeignMessages
+from meshfold.mesh.voter.store.owners import Owners
+from meshfold.mesh.voter.store.revocation_times import RevocationTimes
+from meshfold.mesh.voter.store.store_times import StoreTimes
 from meshfold.mesh.voter.store.stream import CALL_S, Stream
 from meshfold.mesh.voter.store.usage import Usage
-from meshfold.security import Identity
+from meshfold.security import Identity, tag_of
 from meshfold.security.stored import DIGESTS_MAX, StoreCheckpoint
 from msgspec import structs
 
@@ -35,18 +39,47 @@ HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream
 #: Entries that may wait for their checkpoint. Further ones get none, so their writers store them again.
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
 #: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed the revocation, and
-#: would store them again behind later ones.
+#: would store them again behind later ones. So the entries of a former owner are removed only after this time.
 REGRANTED_NS: Final = 2 * 10**9
-#: Foreign messages that are collected before they are removed, and usages that are saved at once.
+#: Usages that are saved at once, and routes that are checked at once.
 AT_ONCE: Final = 64
+#: Routes whose entries one check of the stream compares. Each takes a call.
+CHECKED_MAX: Final = 256
+#: While nothing is stored, the head is saved again after this time.
+IDLE_HEAD_MS: Final = 600_000
 #: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
 MIRRORED_MAX: Final = 4096
+
+
+class _Place(NamedTuple):
+    """Where another leader can continue to count. See `Head`."""
+
+    counted: Anchor
+    after_ms: int
+
+
+class _Refused(NamedTuple):
+    """An entry of a former owner, which waits for its removal."""
+
+    message: Delivery
+    label: Label
+    before: _Place
+    #: by the clock of the event loop
+    remove_at: float
 
 
 class Ledger:
     """Valid while this voter leads in `term`, and the broker loses nothing."""
 
-    def __init__(self, runtime: Runtime, catalog: Catalog, stream: Stream, head: Head, term: int) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        catalog: Catalog,
+        stream: Stream,
+        revocations: RevocationTimes,
+        head: Head,
+        term: int,
+    ) -> None:
         self._runtime = runtime
         self._catalog = catalog
         self._stream = stream
@@ -56,13 +89,20 @@ class Ledger:
         self._usages: dict[str, Usage] = {}
         #: the last message that was counted, and the last one up to which all checkpoints are stored
         self.counted = self.signed = head.counted
+        #: up to here, all foreign messages are removed as well
+        self._settled = _Place(head.counted, head.after_ms)
+        self._times = StoreTimes(head.after_ms)
+        self._owners = Owners(runtime, catalog, revocations)
+        self._signers = set(map(tag_of, catalog.signers()))
         self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
         self._unsigned_count = 0
         #: the last entries of writers that did not own their routes
-        self._refused: dict[tuple[Address, bytes], deque[tuple[Anchor, bytes]]] = {}
+        self._refused: dict[tuple[Address, bytes], deque[_Refused]] = {}
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
-        self._foreign: list[int] = []
+        self._foreign = ForeignMessages(runtime, catalog, stream, head.stream, term)
+        #: the routes that this round of checks has not reached
+        self._unchecked: list[str] = []
         self._unsaved: set[str] = set()
         #: an earlier leader may have ended between saving and purging
         self._unpurged = set(self.routes)
@@ -85,72 +125,105 @@ class Ledger:
 
     def count(self, message: Delivery) -> None:
         """Count the next message of the stream, of which only the headers are here."""
-        self.counted = message.anchor
+        self._times.reach(message.seq - 1)
         if not self._count(message):
-            self._runtime.refusals.reject("header", "a foreign message in the stream")
-            self._foreign.append(message.seq)
-            self.urgent |= len(self._foreign) >= AT_ONCE
+            self._foreign.add(message.seq, message.subject)
+        self.counted = message.anchor
+        self.urgent |= self._foreign.is_due
 
     def _count(self, message: Delivery) -> bool:
-        """Return False if no writer of the route has stored the message."""
+        """Return False if the message is to be removed at once."""
         *prefix, address = message.subject.split(".", 4)
+        label = self._label(message, address)
+        if label is None:
+            return False
+        kind = prefix[2]
+        if kind == "sc":
+            return label.writer in self._signers and self._add(address, kind, message, label)
+        if kind == "s" and message.subject != self._stream.entries_subject(address):
+            return False
+        if address not in self._addresses:
+            self._addresses[address] = Address.parse(address)
+        key = (self._addresses[address], label.writer)
+        if self._owners.owned(*key, self._times.stored_ms(message.time_ns)):
+            return self._accept(key, kind, message, label)
+        if message.time_ns <= self.head.cleaned_ns:
+            # An earlier generation has accepted it. It gets no new checkpoint, because only the broker says how old it is.
+            return self._add(address, kind, message, label)
+        if kind == "s":
+            self._refuse(key, message, label)
+        return kind == "s"
+
+    def _label(self, message: Delivery, address: str) -> Label | None:
+        """Return the label of a message, or None if no writer of the route has made one for it."""
         record, headers = self.routes.get(address), message.headers
         size = headers.get("Nats-Msg-Size", "")
         if record is None or not (size.isdecimal() and len(size) < 10):
-            return False
+            return None
         # The server appends the size. After an unfinished line it is part of another header, and `size` is the writer's word.
         stream = self.head.stream
         if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
+            return None
+        return Label.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
+
+    def _add(self, address: str, kind: str, message: Delivery, label: Label, more_bytes: int = 0) -> bool:
+        """Add a message to the usage of its route, unless that has it. Return False if it is a copy of an earlier one."""
+        usage = self.usage(address)
+        if message.seq <= usage.last_seq or message.seq < usage.floor_seq:
+            return True
+        sender = kind.encode() + label.writer
+        if (label.run, label.number) <= usage.labels.get(sender, (0, 0)):
             return False
-        label = Label.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
-        if label is None:
-            return False
-        usage, is_entry = self.usage(address), prefix[2] == "s"
-        if message.seq > usage.last_seq and message.seq >= usage.floor_seq:
-            sender = prefix[2].encode() + label.writer
-            if (label.run, label.number) <= usage.labels.get(sender, (0, 0)):
-                return False
-            usage.labels[sender] = label.run, label.number
-            extra = (
-                MESSAGE_BYTES + len(message.subject) + sum(len(k) + len(v) + 4 for k, v in headers.items())
-            )
-            usage.add(message.anchor, int(size) + extra, label.events if is_entry else None, record.retention)
-            self._unsaved.add(address)
-            self.urgent |= usage.size_bytes > record.retention.size_bytes * 9 // 8
-        if is_entry:
-            self._note_entry(address, message, label)
+        usage.labels[sender] = label.run, label.number
+        retention = self.routes[address].retention
+        events = label.events if kind == "s" else None
+        usage.add(message.anchor, _size_of(message) + more_bytes, events, retention)
+        self._unsaved.add(address)
+        self.urgent |= usage.size_bytes > retention.size_bytes * 9 // 8
         return True
 
-    def _note_entry(self, text: str, message: Delivery, label: Label) -> None:
-        address = self._addresses.get(text) or self._addresses.setdefault(text, Address.parse(text))
-        seq, key = message.seq, (address, label.writer)
-        if not self._owns(address, label.writer):
-            self._refused.setdefault(key, deque(maxlen=DIGESTS_MAX)).append((message.anchor, label.digest))
-        elif self._unsigned_count < UNSIGNED_MAX:
-            since_ns, refused = message.time_ns - REGRANTED_NS, self._refused.pop(key, ())
-            before = [(at.seq, digest) for at, digest in refused if at.time_ns >= since_ns]
-            self._unsigned.setdefault(key, []).extend((*before, (seq, label.digest)))
-            self._unsigned_count += len(before) + 1
-        if is_mirror(text):
-            self._mirrored[seq] = label.digest
+    def _accept(self, key: tuple[Address, bytes], kind: str, message: Delivery, label: Label) -> bool:
+        """Count a message of an owner. An entry gets a checkpoint, and so do those that were refused just before it."""
+        address = key[0].text
+        if kind != "s":
+            return self._add(address, kind, message, label)
+        refused = self._refused.get(key, deque())
+        while refused and refused[0].message.time_ns < message.time_ns - REGRANTED_NS:
+            self._discard(refused)
+        if not self._add(address, kind, message, label, sum(_size_of(entry.message) for entry in refused)):
+            return False
+        entries = [(entry.message.seq, entry.label.digest) for entry in self._refused.pop(key, ())]
+        entries.append((message.seq, label.digest))
+        if self._unsigned_count < UNSIGNED_MAX:
+            self._unsigned.setdefault(key, []).extend(entries)
+            self._unsigned_count += len(entries)
+        if is_mirror(address):
+            self._mirrored[message.seq] = label.digest
             if len(self._mirrored) > MIRRORED_MAX:
                 self._mirrored.popitem(last=False)
+        return True
 
-    def _owns(self, address: Address, tag: bytes) -> bool:
-        book = self._runtime.book
-        if book.probe(tag, Action.OWN, address).allowed:
-            return True
-        # The writer may have stopped before this voter started.
-        if (writer := self._catalog.writer(address.text, tag)) is not None:
-            learn_writer(self._runtime, writer)
-        return book.decide(tag, Action.OWN, address).allowed
+    def _refuse(self, key: tuple[Address, bytes], message: Delivery, label: Label) -> None:
+        refused = self._refused.setdefault(key, deque())
+        if len(refused) >= DIGESTS_MAX:
+            self._discard(refused)
+        before = _Place(self.counted, self._times.after_ms)
+        refused.append(_Refused(message, label, before, self._runtime.loop.time() + REGRANTED_NS / 1e9))
+
+    def _discard(self, refused: deque[_Refused]) -> None:
+        """Give up the oldest of these entries."""
+        message = refused.popleft().message
+        self._foreign.add(message.seq, message.subject)
 
     async def settle(self) -> None:
         """Remove foreign messages and what exceeds a size or count, then store the checkpoints that are due."""
         self.urgent = False
-        while self._foreign:
-            await self._stream.delete(self.head.stream, self._foreign[-1])
-            self._foreign.pop()
+        for key, refused in list(self._refused.items()):
+            while refused and refused[0].remove_at <= self._runtime.loop.time():
+                self._discard(refused)
+            if not refused:
+                del self._refused[key]
+        await self._foreign.remove(self.routes)
         await self.expire(self._unsaved, 0)
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:
@@ -158,6 +231,10 @@ class Ledger:
                 del entries[:DIGESTS_MAX]
             del self._unsigned[address, tag]
         self.signed, self._unsigned_count = self.counted, 0
+        waiting = (refused[0].before for refused in self._refused.values())
+        self._settled = min(
+            waiting, key=lambda place: place.counted.seq, default=_Place(self.counted, self._times.after_ms)
+        )
 
     async def _sign(self, address: Address, tag: bytes, entries: list[tuple[int, bytes]]) -> None:
         runtime, writer = self._runtime, self._catalog.writer(address.text, tag)
@@ -188,7 +265,8 @@ class Ledger:
     async def _purge(self, address: str) -> None:
         usage = self.usage(address)
         await self._catalog.put_usage(address, usage)
-        await self._stream.purge(self.head.stream, address, usage.floor_seq)
+        pattern = self._runtime.subjects.pattern("*", address, own_site=False)
+        await self._stream.purge(self.head.stream, pattern, usage.floor_seq)
         self._unpurged.discard(address)
 
     async def remove(self, address: str) -> None:
@@ -205,7 +283,9 @@ class Ledger:
         while some := list(self._unsaved)[:AT_ONCE]:
             await asyncio.gather(*(self._catalog.put_usage(one, self.usage(one)) for one in some))
             self._unsaved.difference_update(some)
-        self.head = structs.replace(self.head, counted=self.signed)
+        counted, after_ms = self._settled
+        if counted != self.head.counted or abs(after_ms - self.head.after_ms) >= IDLE_HEAD_MS:
+            self.head = structs.replace(self.head, counted=counted, after_ms=after_ms)
         await self._catalog.put_head(self.head)
 
     async def lacks(self, address: str, seq: int, digest: bytes) -> bool:
@@ -218,20 +298,37 @@ class Ledger:
         return address not in self.routes or seq >= self.usage(address).floor_seq
 
     async def is_intact(self, address: str | None) -> bool:
-        """Whether the stream has the last message that was counted, and the entries of a route; None for all routes."""
-        name, counted = self.head.stream, self.counted
-        missing = {one: self.usage(one).entries for one in self.routes if address in (None, one)}
-        info = await self._stream.info(
-            name, self._runtime.subjects.pattern("s", address or ">", own_site=False)
-        )
-        for subject, entries in info.state.subjects.items():
-            if (route := subject.split(".", 4)[-1]) in missing:
-                missing[route] -= entries
-        if (
-            self.damaged
-            or info.state.last_seq < counted.seq
-            or any(entries > 0 for entries in missing.values())
-        ):
+        """Whether the stream has the last message that was counted, and the entries of a route; with None, of the next routes in turn."""
+        name = self.head.stream
+        counted = self.counted
+        asked_ms = self._runtime.clock.now_ms()
+        info = await self._stream.info(name)
+        if self.damaged or info.state.last_seq < counted.seq:
+            return False
+        self._times.observe(info, asked_ms, self._runtime.clock.now_ms())
+        self._times.reach(counted.seq)
+        if not await self._has_entries(self._next_to_check() if address is None else [address]):
             return False
         message = await self._stream.message(name, seq=counted.seq) if counted.seq else None
         return message is None or message.time_ns == counted.time_ns
+
+    def _next_to_check(self) -> list[str]:
+        addresses = self._unchecked or list(self.routes)
+        self._unchecked = addresses[CHECKED_MAX:]
+        return addresses[:CHECKED_MAX]
+
+    async def _has_entries(self, addresses: list[str]) -> bool:
+        async def has_entries(address: str) -> bool:
+            expected = self.usage(address).entries if address in self.routes else 0
+            return not expected or await self._stream.entries(self.head.stream, address) >= expected
+
+        for start in range(0, len(addresses), AT_ONCE):
+            if not all(await asyncio.gather(*map(has_entries, addresses[start : start + AT_ONCE]))):
+                return False
+        return True
+
+
+def _size_of(message: Delivery) -> int:
+    """The bytes that a message with a valid label takes in the stream."""
+    headers = sum(len(name) + len(value) + 4 for name, value in message.headers.items())
+    return MESSAGE_BYTES + len(message.subject) + headers + int(message.headers["Nats-Msg-Size"])

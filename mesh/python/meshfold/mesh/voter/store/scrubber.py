@@ -86,7 +86,7 @@ class Scrubber:
 
     def _reader(self, ledger: Ledger, address: str) -> EntryReader:
         runtime, name = self._runtime, ledger.head.stream
-        subjects = [runtime.subjects.pattern("s", address, own_site=False)]
+        subjects = [self._stream.entries_subject(address)]
 
         async def create(inbox: str, after: Anchor) -> Following:
             if self._keeper.current is not ledger:

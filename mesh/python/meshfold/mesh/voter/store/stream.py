@@ -2,6 +2,9 @@
 
 A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for minutes it assigns new consumers
 to the dead server. Consumers are then created as `direct` ones, for which the leader of the stream is enough.
+
+Members can store any number of subjects of any length, also beside those of a route. So no call asks for the subjects that match a
+wildcard, and a consumer has either exact subjects or a window. A server drops a client to which it has too much to send.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
-from meshfold.mesh.durable.entry_reader import HEARTBEAT_S
+from meshfold.mesh.durable.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
 from meshfold.mesh.durable.jetstream import NO_MESSAGE, JetStream, not_enabled
 from meshfold.mesh.durable.messages import Anchor
 from meshfold.mesh.runtime.runtime import Runtime
@@ -29,6 +32,8 @@ T = TypeVar("T")
 CALL_S: Final = 3.0
 #: Seconds after which the server removes a consumer that nobody listens to.
 UNUSED_S: Final = 5
+#: Seconds after which the window of a consumer moves on, if all its acknowledgements were lost.
+UNACKNOWLEDGED_S: Final = 30
 #: Copies of the stream on a cluster.
 REPLICAS: Final = 3
 #: A replica that was silent for so long is away.
@@ -117,6 +122,7 @@ class _Answer(msgspec.Struct):
     consumers: list[str] | None = None
     message: StoredMessage | None = None
     num_pending: int = 0
+    purged: int = 0
     delivered: dict[str, Any] = {}
 
 
@@ -221,9 +227,21 @@ class Stream:
             await self._call(f"STREAM.UPDATE.{name}", _Answer, **config)
         self.is_updated = True
 
-    async def info(self, name: str, subjects: str = "") -> StreamInfo:
-        """Return the state, with the number of messages of each subject that matches `subjects`."""
-        info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subjects)
+    async def info(self, name: str) -> StreamInfo:
+        """Return the configuration and the state."""
+        return await self._info(name, "")
+
+    async def entries(self, name: str, address: str) -> int:
+        """Return how many messages there are on the subject of a route's entries."""
+        subject = self.entries_subject(address)
+        return (await self._info(name, subject)).state.subjects.get(subject, 0)
+
+    def entries_subject(self, address: str) -> str:
+        """The subject of a route's entries."""
+        return self._runtime.subjects.pattern("s", address, own_site=True)
+
+    async def _info(self, name: str, subject: str) -> StreamInfo:
+        info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subject)
         if info.cluster is not None and not info.cluster.get("leader"):
             raise _malformed("the stream has no leader")
         return info
@@ -249,12 +267,12 @@ class Stream:
                 return _Answer()
             raise
 
-    async def purge(self, name: str, address: str, before_seq: int) -> None:
-        """Remove the entries and checkpoints of a route before a number."""
+    async def purge(self, name: str, pattern: str, before_seq: int) -> int:
+        """Remove the messages before a number whose subjects match a pattern. Return how many there were."""
         # The server reads 0, and some versions 1, as everything.
-        if before_seq > 1:
-            subjects = self._runtime.subjects.pattern("*", address, own_site=False)
-            await self._call(f"STREAM.PURGE.{name}", _Answer, filter=subjects, seq=before_seq)
+        if before_seq <= 1:
+            return 0
+        return (await self._call(f"STREAM.PURGE.{name}", _Answer, filter=pattern, seq=before_seq)).purged
 
     async def consume(
         self,
@@ -269,7 +287,7 @@ class Stream:
     ) -> int:
         """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
 
-        :param subjects: none for all messages
+        :param subjects: without wildcards; none for all messages, which needs a windowed `EntryReader`
         :param seq: the first number; 0 begins at the time `since_ns`
         """
         consumer = self.consumer_name(reader, inbox)
@@ -284,7 +302,15 @@ class Stream:
             "mem_storage": True,
             "headers_only": headers_only,
         }
-        config |= {"filter_subjects": subjects} if subjects else {}
+        if subjects:
+            config["filter_subjects"] = subjects
+        else:
+            config |= {
+                "ack_policy": "all",
+                "max_ack_pending": WINDOW_MESSAGES,
+                "ack_wait": UNACKNOWLEDGED_S * 10**9,
+                "max_deliver": 1,
+            }
         if seq:
             config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": seq}
         elif since_ns:

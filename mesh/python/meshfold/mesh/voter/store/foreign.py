@@ -1,0 +1,100 @@
+"""`ForeignMessages`: removes what no writer of a durable route was entitled to store.
+
+Any member can store messages on any subject of the stream, because the server stores its own acknowledgement under a reply subject.
+A burst is removed with one call, also the part that was not read yet, if one pattern covers it and no durable route. Other messages
+are removed by number, many at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from meshfold.core.errors import NotLeader
+from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.voter.store.catalog import Catalog
+from meshfold.mesh.voter.store.stream import Stream
+
+__all__ = ("ForeignMessages", "pattern_of")
+
+#: Messages that are collected before they are removed, and calls that are under way at once.
+AT_ONCE: Final = 64
+#: So many messages with subjects of one length are a burst.
+BURST_MIN: Final = 16
+#: Tokens of a valid subject, and how many of them stand before the address.
+TOKENS: Final = 10
+PREFIX_TOKENS: Final = 4
+#: A token that may be part of a pattern. Members can also store wildcards, control characters and tokens of many kilobytes.
+_PLAIN: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+
+
+def _tokens(subject: str) -> tuple[str, ...]:
+    """Return a short pattern that covers a subject."""
+    tokens = subject.split(".", TOKENS)
+    plain = tuple(token if _PLAIN.fullmatch(token) else "*" for token in tokens[:TOKENS])
+    return (*plain, ">") if len(tokens) > TOKENS else plain
+
+
+def pattern_of(subjects: Sequence[tuple[str, ...]], routes: Collection[str]) -> str | None:
+    """Return the pattern that subjects of one length have in common, or None if it covers messages of one of the routes."""
+    common = [column[0] if len(set(column)) == 1 else "*" for column in zip(*subjects, strict=True)]
+    if len(common) == TOKENS:
+        address = re.compile(
+            r"\.".join("[^.]+" if token == "*" else token for token in common[PREFIX_TOKENS:])
+        )
+        if any(address.fullmatch(route) for route in routes):
+            return None
+    return ".".join(common)
+
+
+class ForeignMessages:
+    """The foreign messages that the leader of one term has found in one stream."""
+
+    def __init__(self, runtime: Runtime, catalog: Catalog, stream: Stream, name: str, term: int) -> None:
+        self._runtime = runtime
+        self._catalog = catalog
+        self._stream = stream
+        self._name = name
+        self._term = term
+        #: subjects by message number
+        self._waiting: dict[int, tuple[str, ...]] = {}
+
+    @property
+    def is_due(self) -> bool:
+        """Whether enough messages wait to remove them now."""
+        return len(self._waiting) >= AT_ONCE
+
+    def add(self, seq: int, subject: str) -> None:
+        """Count a message as refused, and remember to remove it. The subject is empty if it could not be read."""
+        self._runtime.refusals.reject("header", "a foreign message in the stream")
+        self._waiting[seq] = _tokens(subject)
+
+    async def remove(self, routes: Collection[str]) -> None:
+        """Remove the messages that wait. No route may be declared meanwhile. Raises as `Stream` and `Catalog.lead`."""
+        by_length: defaultdict[int, list[tuple[str, ...]]] = defaultdict(list)
+        for tokens in self._waiting.values():
+            if len(tokens) >= PREFIX_TOKENS:
+                by_length[len(tokens)].append(tokens)
+        for burst in by_length.values():
+            if len(burst) >= BURST_MIN and (pattern := pattern_of(burst, routes)) is not None:
+                await self._purge(pattern)
+        # Also after a purge: the server stores subjects that no pattern matches, such as those that end in `>`.
+        while numbers := list(self._waiting)[:AT_ONCE]:
+            await asyncio.gather(*(self._stream.delete(self._name, seq) for seq in numbers))
+            for seq in numbers:
+                del self._waiting[seq]
+
+    async def _purge(self, pattern: str) -> None:
+        # In this order: a route that another leader declares has no message before `end`.
+        end = (await self._stream.info(self._name)).state.last_seq + 1
+        if await self._catalog.lead() != self._term:
+            raise NotLeader("another voter has led meanwhile")
+        removed = await self._stream.purge(self._name, pattern, end)
+        if removed:
+            runtime = self._runtime
+            runtime.audit.note(
+                runtime.name, "store", pattern, False, "foreign messages were removed", count=removed
+            )

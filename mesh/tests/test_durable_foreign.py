@@ -1,0 +1,282 @@
+"""Foreign messages in the store: bursts of members, and what former owners send."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+import time
+from collections.abc import AsyncGenerator, Callable
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Node
+from meshfold.mesh.durable import Retention, outgoing, writer
+from meshfold.mesh.durable.entry import LABEL_HEADER, Label
+from meshfold.mesh.durable.entry_reader import WINDOW_MESSAGES
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.transport.nats import NatsTransport
+from meshfold.mesh.voter.store import keeper, ledger
+from meshfold.mesh.voter.store.foreign import pattern_of
+from meshfold.mesh.voter.store.store_times import StoreTimes
+from meshfold.mesh.voter.store.stream import Stream
+from storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
+from test_durable_faults import MIB, api, confirmed, stream_shrinks
+from test_mesh_attacks import wide_open
+from voting import NAMES, Voters
+from waiting import WAIT_S
+
+LONG = "x" * 30_000
+#: More bytes of such subjects than a server buffers for one client.
+LONG_BURST = 3000
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keeper, "SETTLE_S", 0.1)
+    monkeypatch.setattr(keeper, "CHECK_S", 0.2)
+    monkeypatch.setattr(ledger, "REGRANTED_NS", 10**8)
+    for module in (outgoing, writer):
+        monkeypatch.setattr(module, "CONFIRM_S", 0.1)
+        monkeypatch.setattr(module, "IDLE_S", 0.2)
+
+
+@contextlib.asynccontextmanager
+async def any_login(mesh: LocalMesh) -> AsyncGenerator[NatsTransport]:
+    """A connection that may publish anywhere, as a member can through reply subjects, or with a login that is still accepted."""
+    transport = wide_open(mesh)
+    await transport.connect()
+    try:
+        yield transport
+    finally:
+        await transport.close()
+
+
+async def send_burst(mesh: LocalMesh, subject: Callable[[int], str], count: int) -> None:
+    """Store empty messages. Their subjects are not checked."""
+    assert mesh.context is not None
+    async with any_login(mesh) as transport:
+        client = transport._checked("a", b"", "", None).client
+        for number in range(count):
+            client._write(f"PUB {subject(number)} 0\r\n\r\n".encode())
+            if not number % 100:
+                await transport.barrier()
+        await transport.request(f"{Subjects(mesh.context.cluster).root}.s.last", b"", timeout_s=WAIT_S)
+
+
+async def losses(hub: Node) -> int:
+    return int((await hub.query("durable_store", node=hub.name))["losses"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "subject",
+    [
+        "s.s-local.read.logical.gate.{number}{long}",
+        "s.{number}{long}.{address}",
+        "sp.{number}{long}.{address}",
+    ],
+    ids=["below a name", "beside the entries of a route", "among its chunks"],
+)
+async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
+    mesh: LocalMesh, subject: str
+) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, [1])
+        await confirmed(shared)
+        root = edge.session.runtime.subjects.root
+    await send_burst(
+        mesh,
+        lambda number: f"{root}.{subject}".format(number=number, long=LONG, address=COUNTS.address),
+        LONG_BURST,
+    )
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, [2])
+        assert values(await read_all(mesh)) == [1, 2]
+        await confirmed(shared)
+        await stream_shrinks(hub, "bytes", len(LONG))
+        assert await losses(hub) == 0
+    assert "Slow Consumer" not in (mesh.state_dir / "server" / "log").read_text()
+
+
+async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_it(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        await api(hub, "UPDATE", **(await api(hub, "INFO"))["config"] | {"max_bytes": MIB})
+        prefix = hub.session.runtime.subjects.route("s", COUNTS.addr).replace(".edge.", ".gate.")
+    await send_burst(mesh, lambda number: f"{prefix}{number}", 20_000)
+    async with mesh.node("hub") as hub:
+        await stream_shrinks(hub, "messages", 0)
+        assert hub.session.runtime.refusals.rejected["header"] <= 4 * WINDOW_MESSAGES
+        async with mesh.node("edge") as edge:
+            shared = edge.share(COUNTS, contract="at_least_once")
+            await store(edge, shared, [1])
+            await confirmed(shared)
+
+
+async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entries(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, [1])
+        await confirmed(shared)
+        messages = (await api(hub, "INFO"))["state"]["messages"]
+        subjects = hub.session.runtime.subjects
+        own = subjects.route("s", COUNTS.addr)
+        for subject in (own, subjects.route_any_site("s", COUNTS.addr), subjects.every("s"), f"{own}.a.b.c"):
+            await send_burst(mesh, Mock(return_value=subject), 2 * WINDOW_MESSAGES)
+        await stream_shrinks(hub, "messages", messages)
+        assert values(await read_all(mesh)) == [1]
+        assert await losses(hub) == 0
+
+
+def test_the_pattern_of_a_burst_covers_no_durable_route() -> None:
+    def pattern(*addresses: str) -> str | None:
+        subjects = [tuple(f"mf.id.s.s-local.{address}".split(".")) for address in addresses]
+        return pattern_of(subjects, ["a.b.c.d.e.f"])
+
+    assert pattern("a.b.x.d.e.1", "a.b.x.d.e.2") == "mf.id.s.s-local.a.b.x.d.e.*"
+    assert pattern("a.b.c.d.1", "a.b.c.d.2") == "mf.id.s.s-local.a.b.c.d.*"
+    assert pattern("a.b.c.d.e.1", "a.b.c.d.e.2") is None
+
+
+async def test_routes_are_checked_in_turn_until_a_loss_is_found(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ledger, "CHECKED_MAX", 1)
+    async with mesh.node("hub") as hub:
+        async with mesh.node("edge") as edge:
+            await edge.session.durable.log.declare(BLOBS, "at_least_once", Retention())
+            shared = edge.share(COUNTS, contract="at_least_once")
+            await store(edge, shared, [1])
+            await confirmed(shared)
+        await api(hub, "PURGE", filter=hub.session.runtime.subjects.route("s", COUNTS.addr))
+        await loss_is_noticed(hub)
+
+
+async def loss_is_noticed(hub: Node) -> None:
+    async with asyncio.timeout(WAIT_S):
+        while not await losses(hub):  # noqa: ASYNC110 - it depends on the server
+            await asyncio.sleep(POLL_S)
+
+
+class Contractor:
+    """A node that owns `COUNTS` for a while, and keeps its ticket."""
+
+    def __init__(self, mesh: LocalMesh, node: Node, ticket: bytes) -> None:
+        self._mesh = mesh
+        self._tag = node.session.runtime.identity.tag
+        self._subjects = node.session.runtime.subjects
+        self._ticket = ticket
+        self._numbers = itertools.count(1)
+
+    @classmethod
+    async def declare(cls, mesh: LocalMesh, node: Node) -> Contractor:
+        declared = await node.session.durable.log.declare(COUNTS, "at_least_once", Retention(size_bytes=MIB))
+        return cls(mesh, node, declared.ticket)
+
+    async def send_junk(self) -> None:
+        """Store more than the route keeps, with valid labels, as each kind of message."""
+        junk = bytes(300_000)
+        subjects = (
+            self._subjects.route("s", COUNTS.addr),
+            self._subjects.chunk(b"chunk", COUNTS.addr),
+            self._subjects.checkpoints(self._tag, COUNTS.addr),
+        )
+        async with any_login(self._mesh) as transport:
+            for subject in 5 * subjects:
+                label = Label(self._tag, 2**63, next(self._numbers), 1, hashlib.sha256(junk).digest())
+                headers = {LABEL_HEADER: label.encode(self._ticket, subject, len(junk))}
+                await transport.request(subject, junk, timeout_s=WAIT_S, headers=headers)
+
+
+async def only_events_are_left(mesh: LocalMesh, hub: Node, expected: list[int]) -> None:
+    await stream_shrinks(hub, "bytes", 100_000)
+    assert values(await read_all(mesh)) == expected
+
+
+async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_erases_nothing(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with contextlib.AsyncExitStack() as later:
+        async with mesh.node("hub"), mesh.node("operator") as operator:
+            owning = await grant(mesh, operator, "spare", Action.OWN)
+            spare = await later.enter_async_context(mesh.node("spare"))
+            contractor = await Contractor.declare(mesh, spare)
+            shared = spare.share(COUNTS, contract="at_least_once", keep_bytes=MIB)
+            await store(spare, shared, [1])
+        await store(spare, shared, [2])
+    # The grant ends now.
+    ended_ms = time.time_ns() // 10**6 + 1
+    for module in ("mesh.voter.store.owners", "security.grant_book"):
+        monkeypatch.setattr(f"meshfold.{module}.SKEW_MS", ended_ms - owning.not_after_ms)
+    await eventually(lambda: time.time_ns() // 10**6 > ended_ms)
+    await contractor.send_junk()
+    async with mesh.node("hub") as hub:
+        await only_events_are_left(mesh, hub, [1, 2])
+        assert await losses(hub) == 0
+
+
+async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothing_after_a_change_of_leader(
+    three: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    voters = Voters(three)
+    await voters.start(*NAMES)
+    try:
+        await voters.lead("hub")
+        with monkeypatch.context() as behind:
+            behind.setattr(ledger.Ledger, "count", Mock())
+            behind.setattr(StoreTimes, "reach", Mock())
+            async with three.node("operator") as operator:
+                owning = await grant(three, operator, "spare", Action.OWN)
+                async with three.node("spare") as spare:
+                    contractor = await Contractor.declare(three, spare)
+                    await store(spare, spare.share(COUNTS, contract="at_least_once", keep_bytes=MIB), [1])
+                await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+            await contractor.send_junk()
+            await voters.stop(*NAMES)
+        await voters.start(*NAMES[1:])
+        await only_events_are_left(three, voters.nodes[await voters.leader()], [1])
+    finally:
+        await voters.stop(*voters.nodes)
+
+
+async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_again(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        owning = await grant(mesh, operator, "spare", Action.OWN)
+        async with mesh.node("spare") as spare:
+            contractor = await Contractor.declare(mesh, spare)
+            shared = spare.share(COUNTS, contract="at_least_once", keep_bytes=MIB)
+            await store(spare, shared, [1, 2])
+            await confirmed(shared)
+        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        await contractor.send_junk()
+        await only_events_are_left(mesh, hub, [1, 2])
+    async with mesh.node("hub") as hub:
+        with pytest.MonkeyPatch.context() as damaged:
+            answers = iter([0])
+            damaged.setattr(Stream, "entries", AsyncMock(side_effect=lambda *_: next(answers, 1)))
+            await loss_is_noticed(hub)
+        await contractor.send_junk()
+        await only_events_are_left(mesh, hub, [1, 2])
+        assert (await hub.query("durable_state", node="hub", route=COUNTS.address))["events"] == 2
+        assert await losses(hub) == 1
+
+
+def test_a_message_behind_an_end_of_the_stream_is_not_older_than_that_end() -> None:
+    times = StoreTimes(after_ms=0)
+    times.observe(Mock(now_ns=5000 * 10**6, state=Mock(last_seq=7)), asked_ms=5000, answered_ms=5001)
+    times.reach(6)
+    assert times.stored_ms(1000 * 10**6) == 1000
+    times.reach(7)
+    assert times.stored_ms(1000 * 10**6) == 5000
+
+
+def test_a_broker_whose_clock_is_ahead_makes_no_message_younger() -> None:
+    times = StoreTimes(after_ms=0)
+    times.observe(Mock(now_ns=65_000 * 10**6, state=Mock(last_seq=7)), asked_ms=5000, answered_ms=5000)
+    assert times.stored_ms(61_000 * 10**6) == 1000
