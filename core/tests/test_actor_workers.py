@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import subprocess
 import sys
 import threading
@@ -371,6 +372,21 @@ def test_r14_a_process_that_fails_dies_or_hangs_loses_nothing(graph: Graph, net:
     assert found == [1, 11, 12, 112, 113, 1113, 1114]
     errors = {event.error.partition(":")[0] for event in net.events(0) if event.kind == "failed"}
     assert errors == {"ValueError", "ChildProcessError", "TimeoutError"}
+
+
+def test_a_worker_process_imports_nothing_from_the_working_directory(
+    graph: Graph, net: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "multiprocessing.py").write_text("open('it ran', 'w').close()")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONSAFEPATH", raising=False)
+    net.add("it", Total, run="process")
+    totals = results(graph, net, "it.out")
+    feed(net, 1)
+    net.drain(PATIENCE)
+    assert not (tmp_path / "it ran").exists()
+    assert totals == [1]
+    assert "PYTHONSAFEPATH" not in os.environ
 
 
 def test_r14_an_actor_that_no_process_can_import_is_refused(graph: Graph, net: Network) -> None:

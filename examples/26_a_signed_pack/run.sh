@@ -14,5 +14,6 @@ meshfold pack build "$here" --key author.key
 # A machine refuses the pack until it trusts the author.
 meshfold pack load units-1.0.0.mfpack 2>&1 || true
 echo "packs.trust = ['$public']" > meshfold.toml
+export MESHFOLD_CONFIG="$work/meshfold.toml"
 meshfold pack load units-1.0.0.mfpack
 meshfold network run "$here/weather.toml" --once

@@ -35,9 +35,7 @@ def test_options_win_over_variables_and_those_over_the_file(tmp_path: Path) -> N
     assert settings.read == ["a/b/c"]
 
 
-def test_the_file_of_the_working_directory_and_the_variable_are_found(tmp_path: Path) -> None:
-    (tmp_path / "meshfold.toml").write_text('[node]\nname = "here"\n')
-    assert load_settings(environ={}).name == "here"
+def test_the_variable_names_the_file(tmp_path: Path) -> None:
     other = written(tmp_path, b'[node]\nname = "there"\n')
     assert load_settings(environ={"MESHFOLD_CONFIG": str(other)}).name == "there"
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import inspect
-import os
 import signal
-import sys
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
@@ -16,6 +13,7 @@ from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.apps.host_sampler import Sampler, routes_of
 from meshfold.mesh.node import Node
+from meshfold.mesh.user_modules import import_user_module
 
 __all__ = ("App", "load_app", "run_app", "run_node")
 
@@ -73,7 +71,7 @@ async def _idle(node: Node, stop: asyncio.Event) -> None:
 
 
 def load_app(name: str | None, read: list[str]) -> App:
-    """Return an app by name: `sampler`, `reader`, or `package.module:function`, installed or in the current folder.
+    """Return an app by name: `sampler`, `reader`, or `package.module:function`, installed or else in the current folder.
 
     :raises ConfigError: if there is no such app, or it is not an `async def app(node, stop)`
     """
@@ -84,9 +82,8 @@ def load_app(name: str | None, read: list[str]) -> App:
     if name == "reader":
         return reader(read)
     module, _, attribute = name.partition(":")
-    sys.path.append(os.getcwd())
     try:
-        found: Any = getattr(importlib.import_module(module), attribute)
+        found: Any = getattr(import_user_module(module, "app"), attribute)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(
             f"no app {name!r}: {error}", fix="sampler, reader or package.module:function", item="app"

@@ -56,7 +56,7 @@ async def _voter(mesh: LocalMesh) -> AsyncGenerator[None]:
     assert mesh.context is not None
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", _VOTER, mesh.context.path, stdin=pipe, stdout=pipe
+        sys.executable, "-P", "-c", _VOTER, mesh.context.path, stdin=pipe, stdout=pipe
     )
     try:
         assert child.stdout is not None

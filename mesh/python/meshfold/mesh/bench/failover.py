@@ -46,7 +46,7 @@ class _Voters:
         """Start a voter, and return when it runs."""
         program = "from meshfold.mesh.bench import failover; failover.main()"
         process = self._processes[name] = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", program, name, self._context, stdin=PIPE, stdout=PIPE
+            sys.executable, "-P", "-c", program, name, self._context, stdin=PIPE, stdout=PIPE
         )
         assert process.stdout is not None
         if not await process.stdout.readline():

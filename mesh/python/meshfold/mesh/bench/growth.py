@@ -112,7 +112,7 @@ def flat(count: int) -> float:
 
 
 def _number_from(*arguments: str, env: dict[str, str] | None = None) -> float:
-    return float(subprocess.check_output([sys.executable, *arguments], timeout=PROCESS_S, env=env))
+    return float(subprocess.check_output([sys.executable, "-P", *arguments], timeout=PROCESS_S, env=env))
 
 
 def apart(module: str, what: str, count: int) -> float:

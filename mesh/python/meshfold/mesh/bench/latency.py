@@ -89,7 +89,7 @@ async def _linked(mesh: LocalMesh, names: list[str]) -> AsyncGenerator[tuple[dic
         program, pipe = "from meshfold.mesh.bench import links; links.main()", asyncio.subprocess.PIPE
         arguments = ("-c", program, str(mesh.context.path), str(port), *names)
         child = await asyncio.create_subprocess_exec(
-            sys.executable, *arguments, stdin=pipe, stdout=pipe, limit=1 << 24
+            sys.executable, "-P", *arguments, stdin=pipe, stdout=pipe, limit=1 << 24
         )
         lines, answers = child.stdin, child.stdout
         assert lines is not None

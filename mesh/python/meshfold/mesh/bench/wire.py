@@ -34,7 +34,13 @@ class Edge:
     """The publishing process, told what to do by lines on its standard input."""
 
     def __init__(self, context: Path) -> None:
-        command = [sys.executable, "-c", "from meshfold.mesh.bench import edge; edge.main()", str(context)]
+        command = [
+            sys.executable,
+            "-P",
+            "-c",
+            "from meshfold.mesh.bench import edge; edge.main()",
+            str(context),
+        ]
         self._child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self._expect("ready")
 

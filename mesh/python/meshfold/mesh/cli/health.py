@@ -43,7 +43,9 @@ def health(
     live: Annotated[
         bool, typer.Option("--live", help="only whether its loop runs, not whether it is ready")
     ] = False,
-    config: Annotated[Path | None, typer.Option("--config", help="a meshfold.toml")] = None,
+    config: Annotated[
+        Path | None, typer.Option("--config", help="a meshfold.toml; default: MESHFOLD_CONFIG")
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Ask the node of this machine whether it is ready; exit code 1 if it is not.
@@ -56,7 +58,7 @@ def health(
     if chosen is None:
         raise ConfigError(
             "no address to ask",
-            fix="name it with --health-listen, MESHFOLD_HEALTH_LISTEN or health_listen in meshfold.toml",
+            fix="name it with --health-listen, MESHFOLD_HEALTH_LISTEN or health_listen in the file of --config",
             item="--health-listen",
         )
     found = ask_health(chosen, "/livez" if live else "/readyz?verbose")

@@ -353,7 +353,9 @@ def join(
 
 @node_app.command("run")
 def run(
-    config: Annotated[Path | None, typer.Option("--config", help="a meshfold.toml")] = None,
+    config: Annotated[
+        Path | None, typer.Option("--config", help="a meshfold.toml; default: MESHFOLD_CONFIG")
+    ] = None,
     name: Annotated[
         str | None, typer.Option("--name", help="name of the node, where the authority is")
     ] = None,

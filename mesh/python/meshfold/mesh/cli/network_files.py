@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import sys
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from meshfold.core import Graph
@@ -15,6 +16,7 @@ from meshfold.core.actors.files.placeholder import PLACEHOLDER
 from meshfold.core.actors.files.syntax import read_file, syntax_of
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.packs import Packs
+from meshfold.mesh.user_modules import import_user_module
 
 __all__ = ("actors_of", "load", "review")
 
@@ -26,11 +28,12 @@ def actors_of(modules: list[str] | None) -> dict[str, Any]:
     """
     found: dict[str, Any] = {}
     for given in modules or ():
-        folder, name = (Path(given).parent, Path(given).stem) if given.endswith(".py") else (Path(), given)
-        # On the path, so that worker processes find it, too.
-        sys.path.insert(0, str(folder.absolute()))
         try:
-            module = importlib.import_module(name)
+            module = (
+                _import_file(Path(given)) if given.endswith(".py") else import_user_module(given, "--actors")
+            )
+        except ConfigError:
+            raise
         except Exception as error:
             raise ConfigError(f"cannot import {given}: {error!r}", item="--actors") from error
         own = {key: value for key, value in vars(module).items() if _is_actor(value)}
@@ -38,6 +41,12 @@ def actors_of(modules: list[str] | None) -> dict[str, Any]:
             raise ConfigError(f"{module!r} has no Actor class or @actor function", item="--actors")
         found |= own
     return found
+
+
+def _import_file(file: Path) -> ModuleType:
+    # On the path, so that worker processes find it, too.
+    sys.path.insert(0, str(file.parent.absolute()))
+    return importlib.import_module(file.stem)
 
 
 def _is_actor(value: object) -> bool:

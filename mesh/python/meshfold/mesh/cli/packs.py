@@ -17,7 +17,7 @@ __all__ = ("Config", "app")
 
 app = typer.Typer(no_args_is_help=True, help="Templates for networks, in one signed file.")
 
-Config = Annotated[Path | None, typer.Option("--config", help="a meshfold.toml")]
+Config = Annotated[Path | None, typer.Option("--config", help="a meshfold.toml; default: MESHFOLD_CONFIG")]
 File = Annotated[Path, typer.Argument(help="the file of a pack")]
 
 

@@ -1,5 +1,8 @@
 """Settings of a node. Command-line options win over `MESHFOLD_*` and `NATS_*` variables, and these over `meshfold.toml`.
 
+The file can name code to run, secrets to read and a server to send them to. So it is read only if the user names it, and never because
+it is in the working directory. Relative paths in it begin at its own folder.
+
 An unknown key, a wrong type or a syntax error in the file is an error that names the line. `meshfold schema` prints the JSON Schema
 of the file, which is made from the same types.
 """
@@ -7,6 +10,8 @@ of the file, which is made from the same types.
 from __future__ import annotations
 
 import difflib
+import functools
+import logging
 import os
 import re
 import tomllib
@@ -17,6 +22,7 @@ from typing import Any, Final
 import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.files import read_named_text
+from meshfold.mesh.folders import is_trusted
 
 __all__ = (
     "FILE_NAME",
@@ -30,6 +36,20 @@ __all__ = (
 
 FILE_NAME: Final = "meshfold.toml"
 FILE_BYTES_MAX: Final = 1024 * 1024
+#: The settings of `[node]` that are paths.
+_PATHS: Final = (
+    "dir",
+    "creds",
+    "nkey",
+    "password_file",
+    "token_file",
+    "ca",
+    "cert",
+    "key",
+    "join_token_file",
+)
+
+_log = logging.getLogger("meshfold.mesh")
 
 
 class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -136,7 +156,8 @@ def load_settings(
 ) -> NodeSettings:
     """Read the settings.
 
-    :param path: the file; None takes `MESHFOLD_CONFIG`, else `meshfold.toml` of the working directory if there is one
+    :param path: the file; None takes `MESHFOLD_CONFIG`. Without both, a `meshfold.toml` in the working directory
+        causes a warning, and is not read
     :param options: what the command line gave; None values are left out
     :raises ConfigError: naming file and line, variable or option, and what to write instead
     """
@@ -146,6 +167,7 @@ def load_settings(
     node = dict(found.get("node", {})) if isinstance(found.get("node", {}), dict) else found["node"]
     if chosen is not None:
         _convert({**found, "node": node}, chosen)
+        node |= {key: _beside(chosen, node[key]) for key in _PATHS if key in node}
     for variable, value in _variables(environ).items():
         setting = _VARIABLES[variable]
         node[setting] = [part for part in value.split(",") if part] if setting == "read" else value
@@ -159,6 +181,8 @@ def load_pack_settings(path: Path | None = None) -> PackSettings:
     """Read the settings of packs. The file is found, and errors are raised, as in `load_settings`."""
     chosen = path or _default_file(os.environ)
     found = PackSettings() if chosen is None else _convert(_read(chosen), chosen).packs
+    if chosen is not None and found.dir is not None:
+        found.dir = _beside(chosen, found.dir)
     trust = os.environ.get("MESHFOLD_PACKS_TRUST", "").replace(",", " ").split()
     return PackSettings(trust=trust or found.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or found.dir)
 
@@ -166,7 +190,25 @@ def load_pack_settings(path: Path | None = None) -> PackSettings:
 def _default_file(environ: Mapping[str, str]) -> Path | None:
     if environ.get("MESHFOLD_CONFIG"):
         return Path(environ["MESHFOLD_CONFIG"])
-    return Path(FILE_NAME) if Path(FILE_NAME).exists() else None
+    if os.path.lexists(FILE_NAME):
+        _warn_unused(Path(FILE_NAME).absolute())
+    return None
+
+
+@functools.lru_cache(maxsize=1)
+def _warn_unused(path: Path) -> None:
+    """Cached, because one command reads its settings several times."""
+    owner = "" if is_trusted(path.lstat()) else ", and it belongs to another user"
+    _log.warning(
+        "%s in the working directory is not used: it was not named%s. If you trust it, name it with --config or MESHFOLD_CONFIG",
+        FILE_NAME,
+        owner,
+    )
+
+
+def _beside(file: Path, path: str) -> str:
+    """Return a path of a settings file, independent of the working directory. One with `~` stays, to be refused where it is used."""
+    return path if not path or path.startswith("~") else str(file.absolute().parent / path)
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, str]:

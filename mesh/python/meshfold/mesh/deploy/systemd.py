@@ -61,7 +61,7 @@ def _command(*words: object) -> str:
 def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
     """Return the unit that runs the node of an absolute state folder, with further options of `meshfold node run`."""
     more = (
-        # Python finds the modules of apps in the user's home folder.
+        # An app that is not installed is found in the user's home folder.
         "WorkingDirectory=-~",
         f"ReadWritePaths={_quoted(folder)}",
         f"Environment={_quoted(f'MESHFOLD_CONTEXTS={folder}/contexts')} PYTHONUNBUFFERED=1",
@@ -72,7 +72,9 @@ def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
         # Units stop in the reverse order, so the node can still send its last events.
         after="meshfold-nats.service",
         user=user,
-        command=_command(sys.executable, "-m", "meshfold.mesh", "node", "run", "--dir", folder, *options),
+        command=_command(
+            sys.executable, "-P", "-m", "meshfold.mesh", "node", "run", "--dir", folder, *options
+        ),
         more="\n".join(more),
     )
 

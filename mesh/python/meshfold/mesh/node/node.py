@@ -134,7 +134,7 @@ class Node:
     ) -> Node:
         """Find the mesh, and return a node of it. Entering the node connects it.
 
-        Options that are not given come from `meshfold.toml`, and from `MESHFOLD_*` and `NATS_*` variables. If these have a
+        Options that are not given come from `MESHFOLD_*` and `NATS_*` variables, and then from the file `config`. If these have a
         `health_listen`, health and metrics of all nodes of the process are served there.
 
         A node does not work after a fork: in the child every use of it and its graph raises `WiringError`.
@@ -142,7 +142,7 @@ class Node:
         :param name: the node's name; None takes the name of the joined node, else `operator`
         :param context: a context file or the name of a mesh; None takes `state_dir`, else `MESHFOLD_CONTEXT`, else the one
             mesh that runs on this machine
-        :param config: a `meshfold.toml`
+        :param config: a `meshfold.toml`; None takes `MESHFOLD_CONFIG`. One in the working directory is not read unless it is named
         :param nats: the server's URL, or several joined by commas, instead of the URL in the context
         :param creds: a creds file, for servers that do not know the JWTs of this mesh
         :param state_dir: folder of a joined node, or of a mesh that `meshfold init` created

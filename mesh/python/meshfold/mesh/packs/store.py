@@ -65,6 +65,7 @@ class Packs:
     def open(cls, config: str | Path | None = None) -> Packs:
         """Return the packs that the commands use: those of the table `[packs]` in `meshfold.toml`.
 
+        :param config: that file; None takes `MESHFOLD_CONFIG`. One in the working directory is not read unless it is named
         :raises ConfigError: if the settings are not valid
         """
         settings = load_pack_settings(None if config is None else Path(config))
@@ -248,6 +249,6 @@ def _untrusted(pack: Pack) -> PackRefused:
     )
     return PackRefused(
         f"{pack.id} {signed}",
-        fix="add the key of its author to packs.trust in meshfold.toml, or load it with --unsigned",
+        fix="add the key of its author to MESHFOLD_PACKS_TRUST or to packs.trust in the file of --config, or load it with --unsigned",
         reason="key",
     )

@@ -15,6 +15,7 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core.actors.report import reason_of
+from meshfold.core.actors.runtime.safe_path import end_safe_path
 from meshfold.core.actors.runtime.step import Step
 from meshfold.core.actors.state import Memory
 from meshfold.core.actors.tick import Ending
@@ -67,6 +68,7 @@ class _ChildStep(Step):
 
 def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent: bool) -> None:
     """Run the ticks of an actor until the parent says stop, or ends."""
+    end_safe_path()
     # A signal to the whole group is for the parent, which may want to drain first.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

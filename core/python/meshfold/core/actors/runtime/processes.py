@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core.actors.report import reason_of
 from meshfold.core.actors.runtime.child import serve
+from meshfold.core.actors.runtime.safe_path import safe_path
 from meshfold.core.actors.runtime.threads import GRACE_S, Seat, ThreadWorker
 from meshfold.core.actors.tick import Ending
 from meshfold.core.errors import WiringError, WouldBlock
@@ -52,7 +53,8 @@ class _Child:
         with theirs:
             given = (theirs, step.name, pickled, self.memory.save(step.name), step.concurrent)
             self._process = context.Process(target=serve, args=given, name=f"meshfold actor {step.name}")
-            self._process.start()
+            with safe_path():
+                self._process.start()
 
     def give(self, ticks: list[Tick[Any]]) -> None:
         """Send ticks. If the process has ended, `wait` says so."""

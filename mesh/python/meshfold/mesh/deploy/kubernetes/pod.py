@@ -76,6 +76,7 @@ class VoterPod:
         """
         command = [
             sys.executable,
+            "-P",
             "-m",
             "meshfold.mesh",
             *arguments,
