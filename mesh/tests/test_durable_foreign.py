@@ -20,7 +20,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.subjects import Subjects
 from meshfold.mesh.transport.nats import NatsTransport
 from meshfold.mesh.voter.store import keeper, ledger
-from meshfold.mesh.voter.store.foreign import pattern_of
+from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
 from meshfold.mesh.voter.store.store_times import StoreTimes
 from meshfold.mesh.voter.store.stream import Stream
 from storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
@@ -61,7 +61,7 @@ async def send_burst(mesh: LocalMesh, subject: Callable[[int], str], count: int)
     async with any_login(mesh) as transport:
         client = transport._checked("a", b"", "", None).client
         for number in range(count):
-            client._write(f"PUB {subject(number)} 0\r\n\r\n".encode())
+            client._write(f"PUB {subject(number)} 0\r\n\r\n".encode("latin-1"))
             if not number % 100:
                 await transport.barrier()
         await transport.request(f"{Subjects(mesh.context.cluster).root}.s.last", b"", timeout_s=WAIT_S)
@@ -127,21 +127,23 @@ async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entr
         messages = (await api(hub, "INFO"))["state"]["messages"]
         subjects = hub.session.runtime.subjects
         own = subjects.route("s", COUNTS.addr)
-        for subject in (own, subjects.route_any_site("s", COUNTS.addr), subjects.every("s"), f"{own}.a.b.c"):
+        wildcards = (subjects.route_any_site("s", COUNTS.addr), subjects.every("s"))
+        for subject in (own, *wildcards, f"{own}.a.b.c", f"{own}\xff\x01"):
             await send_burst(mesh, Mock(return_value=subject), 2 * WINDOW_MESSAGES)
         await stream_shrinks(hub, "messages", messages)
         assert values(await read_all(mesh)) == [1]
         assert await losses(hub) == 0
 
 
-def test_the_pattern_of_a_burst_covers_no_durable_route() -> None:
-    def pattern(*addresses: str) -> str | None:
-        subjects = [tuple(f"mf.id.s.s-local.{address}".split(".")) for address in addresses]
-        return pattern_of(subjects, ["a.b.c.d.e.f"])
+def test_the_patterns_of_bursts_cover_no_durable_route() -> None:
+    def patterns(*addresses: str) -> list[str]:
+        subjects = [f"mf.id.s.here.{address}{number}" for number in range(BURST_MIN) for address in addresses]
+        return patterns_of([tuple(subject.split(".")) for subject in subjects], ["a.b.c.d.e.f"])
 
-    assert pattern("a.b.x.d.e.1", "a.b.x.d.e.2") == "mf.id.s.s-local.a.b.x.d.e.*"
-    assert pattern("a.b.c.d.1", "a.b.c.d.2") == "mf.id.s.s-local.a.b.c.d.*"
-    assert pattern("a.b.c.d.e.1", "a.b.c.d.e.2") is None
+    assert patterns("a.b.x.d.e.") == ["mf.id.s.here.a.b.x.d.e.*"]
+    assert patterns("a.b.c.d.") == ["mf.id.s.here.a.b.c.d.*"]
+    assert patterns("a.b.c.d.e.") == []
+    assert patterns("a.b.c.d.e.", "a.b.x.d.e.") == ["mf.id.s.here.a.b.x.d.e.*"]
 
 
 async def test_routes_are_checked_in_turn_until_a_loss_is_found(

@@ -11,14 +11,14 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 from meshfold.core.errors import NotLeader
 from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.stream import Stream
 
-__all__ = ("ForeignMessages", "pattern_of")
+__all__ = ("ForeignMessages", "patterns_of")
 
 #: Messages that are collected before they are removed, and calls that are under way at once.
 AT_ONCE: Final = 64
@@ -30,24 +30,38 @@ PREFIX_TOKENS: Final = 4
 #: A token that may be part of a pattern. Members can also store wildcards, control characters and tokens of many kilobytes.
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
+_Tokens: TypeAlias = tuple[str, ...]
 
-def _tokens(subject: str) -> tuple[str, ...]:
+
+def _tokens(subject: str) -> _Tokens:
     """Return a short pattern that covers a subject."""
     tokens = subject.split(".", TOKENS)
     plain = tuple(token if _PLAIN.fullmatch(token) else "*" for token in tokens[:TOKENS])
     return (*plain, ">") if len(tokens) > TOKENS else plain
 
 
-def pattern_of(subjects: Sequence[tuple[str, ...]], routes: Collection[str]) -> str | None:
-    """Return the pattern that subjects of one length have in common, or None if it covers messages of one of the routes."""
-    common = [column[0] if len(set(column)) == 1 else "*" for column in zip(*subjects, strict=True)]
-    if len(common) == TOKENS:
-        address = re.compile(
-            r"\.".join("[^.]+" if token == "*" else token for token in common[PREFIX_TOKENS:])
-        )
-        if any(address.fullmatch(route) for route in routes):
-            return None
-    return ".".join(common)
+def patterns_of(subjects: Sequence[_Tokens], routes: Collection[str]) -> list[str]:
+    """Return patterns for the bursts among subjects of one length. None of them covers a message of one of the routes."""
+    if len(subjects) < BURST_MIN:
+        return []
+    columns = [set(column) for column in zip(*subjects, strict=True)]
+    common = [min(column) if len(column) == 1 else "*" for column in columns]
+    if not _covers_any(common, routes):
+        return [".".join(common)]
+    differing = [place for place, column in enumerate(columns) if len(column) > 1]
+    if not differing:
+        return []
+    # Perhaps several bursts are mixed.
+    place = min(differing, key=lambda place: len(columns[place]))
+    groups = ([tokens for tokens in subjects if tokens[place] == token] for token in sorted(columns[place]))
+    return [pattern for group in groups for pattern in patterns_of(group, routes)]
+
+
+def _covers_any(pattern: Sequence[str], routes: Collection[str]) -> bool:
+    if len(pattern) != TOKENS:
+        return False
+    address = re.compile(r"\.".join("[^.]+" if token == "*" else token for token in pattern[PREFIX_TOKENS:]))
+    return any(map(address.fullmatch, routes))
 
 
 class ForeignMessages:
@@ -60,7 +74,7 @@ class ForeignMessages:
         self._name = name
         self._term = term
         #: subjects by message number
-        self._waiting: dict[int, tuple[str, ...]] = {}
+        self._waiting: dict[int, _Tokens] = {}
 
     @property
     def is_due(self) -> bool:
@@ -74,12 +88,12 @@ class ForeignMessages:
 
     async def remove(self, routes: Collection[str]) -> None:
         """Remove the messages that wait. No route may be declared meanwhile. Raises as `Stream` and `Catalog.lead`."""
-        by_length: defaultdict[int, list[tuple[str, ...]]] = defaultdict(list)
+        by_length: defaultdict[int, list[_Tokens]] = defaultdict(list)
         for tokens in self._waiting.values():
             if len(tokens) >= PREFIX_TOKENS:
                 by_length[len(tokens)].append(tokens)
         for burst in by_length.values():
-            if len(burst) >= BURST_MIN and (pattern := pattern_of(burst, routes)) is not None:
+            for pattern in patterns_of(burst, routes):
                 await self._purge(pattern)
         # Also after a purge: the server stores subjects that no pattern matches, such as those that end in `>`.
         while numbers := list(self._waiting)[:AT_ONCE]:
