@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import hashlib
 import itertools
+import shutil
 import time
 from collections.abc import AsyncGenerator, Callable
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -231,7 +233,7 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
     try:
         await voters.lead("hub")
         with monkeypatch.context() as behind:
-            behind.setattr(ledger.Ledger, "count", Mock())
+            behind.setattr(ledger.Ledger, "count", AsyncMock())
             behind.setattr(StoreTimes, "reach", Mock())
             async with three.node("operator") as operator:
                 owning = await grant(three, operator, "spare", Action.OWN)
@@ -267,6 +269,28 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
         await only_events_are_left(mesh, hub, [1, 2])
         assert (await hub.query("durable_state", node="hub", route=COUNTS.address))["events"] == 2
         assert await losses(hub) == 1
+
+
+async def test_a_voter_from_a_backup_keeps_the_signed_entries_of_a_writer_that_it_does_not_know(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    async with mesh.node("hub"), mesh.node("edge") as edge:
+        await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+    folder = mesh.state_dir / "voter" / "log"
+    backup = shutil.copytree(folder, tmp_path / "backup")
+    async with mesh.node("hub"), mesh.node("operator") as operator:
+        await grant(mesh, operator, "spare", Action.OWN)
+        async with mesh.node("spare") as spare:
+            shared = spare.share(COUNTS, contract="at_least_once")
+            await store(spare, shared, [1, 2])
+            await confirmed(shared)
+    shutil.rmtree(folder)
+    shutil.copytree(backup, folder)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        shared = edge.share(COUNTS, contract="at_least_once")
+        await store(edge, shared, [3])
+        await confirmed(shared)
+        assert (await hub.query("durable_state", node="hub", route=COUNTS.address))["events"] == 3
 
 
 def test_a_message_behind_an_end_of_the_stream_is_not_older_than_that_end() -> None:

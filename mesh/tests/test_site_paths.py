@@ -249,7 +249,7 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
         await eventually(lambda: stored(losses[-1]))
         assert values(await arrivals(bergen, 1)) == [1]
 
-    def count_nothing(*_: object) -> None:
+    async def count_nothing(*_: object) -> None:
         pass
 
     monkeypatch.setattr(Importer, "check", once_in_each_interval)

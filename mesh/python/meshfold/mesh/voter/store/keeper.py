@@ -156,7 +156,7 @@ class StreamKeeper:
         try:
             while self.current is ledger:
                 if (message := await reader.poll()) is not None:
-                    ledger.count(message)
+                    await ledger.count(message)
                     if not reader.has_more and not ledger.urgent:
                         await asyncio.sleep(COLLECT_S)
                     elif not message.seq % TURN_MESSAGES:

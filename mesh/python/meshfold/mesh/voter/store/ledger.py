@@ -9,11 +9,13 @@ A message is counted only if its writer was entitled to store it. All others are
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 from collections import OrderedDict, deque
 from typing import Final, NamedTuple
 
 from meshfold.core import Address
+from meshfold.core.errors import FrameRejected
 from meshfold.mesh.durable.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.durable.entry_reader import Delivery
 from meshfold.mesh.durable.messages import Anchor, Declared
@@ -98,6 +100,8 @@ class Ledger:
         self._unsigned_count = 0
         #: the last entries of writers that did not own their routes
         self._refused: dict[tuple[Address, bytes], deque[_Refused]] = {}
+        #: results of `_last_signed`; only nodes that were given a ticket get here
+        self._signed_before: dict[tuple[Address, bytes], int] = {}
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
         self._foreign = ForeignMessages(runtime, catalog, stream, head.stream, term)
@@ -123,15 +127,15 @@ class Ledger:
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
-    def count(self, message: Delivery) -> None:
-        """Count the next message of the stream, of which only the headers are here."""
+    async def count(self, message: Delivery) -> None:
+        """Count the next message of the stream, of which only the headers are here. Raises as `Stream`, and has not counted it then."""
         self._times.reach(message.seq - 1)
-        if not self._count(message):
+        if not await self._count(message):
             self._foreign.add(message.seq, message.subject)
         self.counted = message.anchor
         self.urgent |= self._foreign.is_due
 
-    def _count(self, message: Delivery) -> bool:
+    async def _count(self, message: Delivery) -> bool:
         """Return False if the message is to be removed at once."""
         *prefix, address = message.subject.split(".", 4)
         label = self._label(message, address)
@@ -147,12 +151,36 @@ class Ledger:
         key = (self._addresses[address], label.writer)
         if self._owners.owned(*key, self._times.stored_ms(message.time_ns)):
             return self._accept(key, kind, message, label)
-        if message.time_ns <= self.head.cleaned_ns:
-            # An earlier generation has accepted it. It gets no new checkpoint, because only the broker says how old it is.
+        was_accepted = message.time_ns <= self.head.cleaned_ns or message.seq <= await self._last_signed(key)
+        if address not in self.routes:
+            return False  # It was purged meanwhile.
+        if was_accepted:
+            # It gets no new checkpoint, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
         if kind == "s":
             self._refuse(key, message, label)
         return kind == "s"
+
+    async def _last_signed(self, key: tuple[Address, bytes]) -> int:
+        """Return the last entry of a writer that a checkpoint names, or 0.
+
+        Voters that were restored from a backup do not know the grants under which their predecessors accepted it.
+        """
+        if key not in self._signed_before:
+            address, tag = key
+            subject = self._runtime.subjects.checkpoints(tag, address)
+            message = await self._stream.message(self.head.stream, last_by_subj=subject)
+            self._signed_before[key] = 0
+            if message is not None:
+                with contextlib.suppress(FrameRejected):
+                    checkpoint = StoreCheckpoint.parse(message.data)
+                    producer = checkpoint.producer_pub
+                    checkpoint.verify(
+                        self._runtime.context.cluster, address, producer, self._catalog.signers()
+                    )
+                    if tag_of(producer) == tag and checkpoint.last_seq < message.seq:
+                        self._signed_before[key] = checkpoint.last_seq
+        return self._signed_before[key]
 
     def _label(self, message: Delivery, address: str) -> Label | None:
         """Return the label of a message, or None if no writer of the route has made one for it."""

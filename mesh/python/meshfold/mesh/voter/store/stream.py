@@ -247,7 +247,7 @@ class Stream:
         return info
 
     async def message(self, name: str, **which: int | str) -> StoredMessage | None:
-        """Return a message by `seq`, or the `next_by_subj` from there, or None if there is none."""
+        """Return a message by `seq`, the `next_by_subj` from there, or the `last_by_subj`, or None if there is none."""
         return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
 
     async def send_message(self, name: str, subject: str, after: int, inbox: str) -> None:
