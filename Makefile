@@ -1,6 +1,6 @@
 # Every target works in a new clone. It first creates .venv and builds what has changed.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap packages up test test-slow soak test-deploy lint check clippy types mypy pyright \
+.PHONY: help bootstrap packages up test test-slow soak test-deploy lint check imports clippy types \
 	fix docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
@@ -63,23 +63,22 @@ lint: packages
 	$(BIN)/python tools/registry.py --check
 	$(BIN)/python tools/lock.py --check
 
-# Its parts are independent, so `make -j2 check` takes half the time.
-check: lint clippy types bootstrap
+# Its parts are independent, so `make -j3 check` uses both cores while the engine is built.
+check: lint imports clippy types
+
+# The checks that import Meshfold.
+imports: bootstrap
 	$(BIN)/lint-imports
 	$(BIN)/python tools/chart_values.py --check
+	$(BIN)/python -m mypy.stubtest meshfold._native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist --mypy-config-file pyproject.toml
 
 clippy:
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
-types: pyright mypy
-
-mypy: bootstrap
+types: packages
 	$(BIN)/python -m mypy
 	MYPYPATH=tools:core/tests:helm/tests:mesh/tests:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools $(filter-out tools/%,$(wildcard */tests)))
 	MYPYPATH=integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
-	$(BIN)/python -m mypy.stubtest meshfold._native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist --mypy-config-file pyproject.toml
-
-pyright: bootstrap
 	$(BIN)/pyright --pythonpath $(BIN)/python
 
 fix: bootstrap

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 
 from leak_watch import pytest_runtest_makereport
 
-__all__ = ("pytest_runtest_makereport", "pytest_xdist_auto_num_workers")
+__all__ = ("pytest_collection_finish", "pytest_runtest_makereport", "pytest_xdist_auto_num_workers")
 
 # Commands run with buffered output, as they do for users.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -16,6 +17,11 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # A shell that starts us in its background lets Ctrl-C be ignored, and with us every process that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    """Hide the collected tests and their modules from the garbage collector, which would examine them again and again."""
+    gc.freeze()
 
 
 def pytest_xdist_auto_num_workers() -> int:

@@ -98,11 +98,11 @@ def is_test(path: Path) -> bool:
     return path.suffix == ".py" and ("tests" in path.parts or path.parts[0] == "integration")
 
 
-def trees(root: Path, paths: list[Path]) -> Iterator[tuple[Path, ast.Module]]:
-    """Yield every Python file with its syntax tree."""
+def trees(root: Path, paths: list[Path], containing: str = "") -> Iterator[tuple[Path, ast.Module]]:
+    """Yield every Python file that contains a text, with its syntax tree."""
     for path in paths:
-        if path.suffix == ".py":
-            yield path, ast.parse((root / path).read_text(encoding="utf-8"), str(path))
+        if path.suffix == ".py" and containing in (source := (root / path).read_text(encoding="utf-8")):
+            yield path, ast.parse(source, str(path))
 
 
 def file_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -187,8 +187,9 @@ def exports(root: Path, paths: list[Path]) -> Iterator[str]:
             yield f"{path}: define __all__ once, as a tuple"
             continue
         names = [item.value for item in found[0].elts if isinstance(item, ast.Constant)]
+        defined = bound_names(tree)
         for name in names:
-            if name not in bound_names(tree):
+            if name not in defined:
                 yield f"{path}: __all__ contains {name!r}, which the module does not define"
         if len(names) != len(set(names)):
             yield f"{path}: __all__ contains a name twice"
@@ -215,7 +216,7 @@ def words(root: Path, paths: list[Path]) -> Iterator[str]:
 
 def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that tests do not sleep. They wait for a condition or advance a clock; sleep(0) is allowed."""
-    for path, tree in trees(root, [path for path in paths if is_test(path)]):
+    for path, tree in trees(root, [path for path in paths if is_test(path)], containing="sleep"):
         for node in ast.walk(tree):
             if not isinstance(node, ast.Call) or not node.args:
                 continue
@@ -227,7 +228,7 @@ def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:
 
 def abstract(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that methods for subclasses are abstract, so that Python and the type checker detect when one is missing."""
-    for path, tree in trees(root, paths):
+    for path, tree in trees(root, paths, containing="NotImplementedError"):
         for node in ast.walk(tree):
             if not isinstance(node, ast.Raise) or node.exc is None:
                 continue

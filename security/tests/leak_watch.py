@@ -6,6 +6,7 @@ A conftest imports the hook. It remembers every key that is created or read, and
 from __future__ import annotations
 
 import base64
+import itertools
 from collections.abc import Callable, Generator
 from typing import Any, Final
 
@@ -16,12 +17,23 @@ from meshfold.security.join import JoinToken
 __all__ = ("WATCHED", "leaked", "pytest_runtest_makereport")
 
 WATCHED_MAX: Final = 4096
-#: The newest secrets, oldest first.
-WATCHED: Final[dict[bytes, None]] = {}
+#: The newest secrets, oldest first, each with the forms in which it could appear in text.
+WATCHED: Final[dict[bytes, tuple[str, ...]]] = {}
+#: Every form of a secret has at least so many characters.
+BEGINNING_CHARS: Final = 8
+
+
+def _forms(secret: bytes) -> tuple[str, ...]:
+    """Return the forms in which a secret could appear in text."""
+    plain = base64.b64encode(secret).decode().rstrip("=")
+    return secret.hex(), plain, plain.replace("+", "-").replace("/", "_"), repr(secret)[2:-1]
 
 
 def _remember(secrets: list[bytes]) -> None:
-    WATCHED.update(dict.fromkeys(secrets))
+    for secret in secrets:
+        if secret not in WATCHED:
+            assert len(secret) >= BEGINNING_CHARS
+            WATCHED[secret] = _forms(secret)
     while len(WATCHED) > WATCHED_MAX:
         del WATCHED[next(iter(WATCHED))]
 
@@ -76,15 +88,14 @@ _watch_members()
 _watch_tokens()
 
 
-def _forms(secret: bytes) -> tuple[str, ...]:
-    """Return the forms in which a secret could appear in text."""
-    plain = base64.b64encode(secret).decode().rstrip("=")
-    return secret.hex(), plain, plain.replace("+", "-").replace("/", "_"), repr(secret)[2:-1]
-
-
 def leaked(text: str) -> bool:
     """Return whether the text contains a secret."""
-    return bool(text) and any(form in text for one in WATCHED for form in _forms(one))
+    if not text:
+        return False
+    # Searching the text for each form would take half a second for a log of a few pages.
+    pieces = {text[start : start + BEGINNING_CHARS] for start in range(len(text))}
+    forms = itertools.chain.from_iterable(list(WATCHED.values()))
+    return any(form[:BEGINNING_CHARS] in pieces and form in text for form in forms)
 
 
 @pytest.hookimpl(wrapper=True)
