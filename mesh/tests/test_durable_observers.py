@@ -297,3 +297,71 @@ async def test_stored_events_are_kept_while_another_thread_runs_the_turn(mesh: L
             may_return.set()
         await publishing
         assert list(results.blocking(0)) == list(range(10))
+
+
+async def test_a_bridge_that_closes_while_another_thread_runs_the_turn_continues_after_it(
+    mesh: LocalMesh, edge: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "CLOSE_S", WAIT_S)
+    entered = threading.Event()
+    may_return = threading.Event()
+
+    def hold(_: Event[int]) -> None:
+        entered.set()
+        may_return.wait()
+
+    shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+    async with mesh.node("reader") as reader:
+        seen: list[int] = []
+        attach(reader, "plain", seen.append)
+        reader.graph.observe(LIVE, hold)
+        bridge = await reader.read(COUNTS, contract="effectively_once", name="billing").ready(WAIT_S)
+        publishing = asyncio.create_task(asyncio.to_thread(reader.graph.publish, LIVE, 0))
+        try:
+            await eventually(entered.is_set)
+            await store(edge, shared, range(3))
+            await eventually(lambda: bridge.counters["frames"])
+            closing = bridge.close()
+            await eventually(lambda: bridge.state == "closed")
+        finally:
+            may_return.set()
+        await publishing
+        await closing
+        assert problems(reader) == ""
+        reader.read(COUNTS, contract="effectively_once", name="billing")
+        await store(edge, shared, range(3, 6))
+        await eventually(lambda: 5 in seen)
+        assert seen == list(range(6))
+
+
+async def test_a_bridge_that_opens_again_repeats_nothing_while_another_reader_holds_up_the_cut(
+    mesh: LocalMesh, edge: Node
+) -> None:
+    other = route("edge", "line", "other", schema=Schema.int())
+    may_return = asyncio.Event()
+    entered = asyncio.Event()
+
+    async def hold(_: Event[int]) -> None:
+        entered.set()
+        await may_return.wait()
+
+    shared = edge.share(COUNTS, contract="at_least_once")
+    await edge.share(other, contract="at_least_once").ready(WAIT_S)
+    async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):
+        seen: list[int] = []
+        attach(reader, "plain", seen.append)
+        reader.graph.observe(other, hold)
+        await reader.read(other, contract="effectively_once", name="slow").ready(WAIT_S)
+        bridge = await reader.read(COUNTS, contract="effectively_once", name="billing").ready(WAIT_S)
+        edge.graph.publish(other, 0)
+        await entered.wait()
+        await store(edge, shared, range(3))
+        await eventually(lambda: len(seen) == 3)
+        await bridge.close()
+        bridge = reader.read(COUNTS, contract="effectively_once", name="billing")
+        committer = reader.session.durable.committer
+        await eventually(lambda: bridge in committer.inputs)
+        may_return.set()
+        await store(edge, shared, range(3, 6))
+        await eventually(lambda: 5 in seen)
+        assert seen == list(range(6))

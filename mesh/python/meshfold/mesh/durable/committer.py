@@ -114,6 +114,10 @@ class Committer:
         # Until a cut has it.
         self._last_notes |= one.notes()
 
+    def unsaved_note(self, key: str) -> bytes | None:
+        """Return the last position of an input that has stopped, if it still waits for a cut. None after a torn cut."""
+        return None if self._torn else self._last_notes.get(key)
+
     def remove_output(self, one: Output, *, complete: bool) -> None:
         """Remove an output. `complete` says whether all its events are on the disk."""
         if one in self.outputs:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from meshfold._native import notes_downstream, raised_count, raised_since, running_turn
@@ -40,6 +40,14 @@ def finished_events(queue: QueueNote) -> int:
     return queue.handled if queue.kind == "observer" else queue.levels().taken
 
 
+class _Delivery(NamedTuple):
+    """The queues behind a route when a delivery began, those that keep its events, and the exceptions of observers until then."""
+
+    queues: list[QueueNote]
+    keeping: list[QueueNote]
+    raised_before: int
+
+
 class Downstream:
     """What has become of the events that one reader has delivered.
 
@@ -56,7 +64,9 @@ class Downstream:
         #: how often each observer had raised before it got an event of this reader
         self._earlier_failures: WeakKeyDictionary[QueueNote, int] = WeakKeyDictionary()
         self._failure: str | None = None
-        self._delivering = False
+        #: the delivery that the graph has not processed yet, and the turn of another thread that it waits for
+        self._delivery: _Delivery | None = None
+        self._turn: int | None = None
         #: set after each delivery
         self.delivered = asyncio.Event()
 
@@ -70,44 +80,56 @@ class Downstream:
     async def delivering(self, *, keep: bool = True) -> AsyncGenerator[None, None]:
         """Push events into the graph inside this block. It ends when the graph has processed them.
 
+        If that wait is cancelled, the delivery lasts until `is_processed` returns True, or until `close`.
+
         :param keep: whether queues with the default overflow rule keep all these events and their results
         """
         queues = list(self._queues())
         for queue in queues:
             self._earlier_failures.setdefault(queue, queue.failures)
-        raised_before = raised_count(self._graph)
         self._can_keep = [queue for queue in queues if queue.overflow is None]
-        keeping = self._can_keep if keep else []
-        self._delivering = True
-        for queue in keeping:
+        delivery = _Delivery(queues, self._can_keep if keep else [], raised_count(self._graph))
+        self._delivery = delivery
+        for queue in delivery.keeping:
             queue.keep_arrivals(True)
         try:
             yield
-            # If another thread is running a turn, it also processes these events.
-            turn = running_turn(self._graph)
-            if turn is not None:
-                await poll_until(lambda: running_turn(self._graph) != turn)
-        except asyncio.CancelledError:
-            self._failure = self._failure or "it was stopped while the graph processed its events"
-            raise
         finally:
-            for queue in keeping:
-                queue.keep_arrivals(False)
-            self._note_delivery(queues, raised_before)
+            # If another thread is running a turn, it also processes these events.
+            self._turn = running_turn(self._graph)
+            self.is_processed()
+        await poll_until(self.is_processed)
 
-    def _note_delivery(self, queues: list[QueueNote], raised_before: int) -> None:
-        raised = raised_since(self._graph, self._route, raised_before)
+    def is_processed(self) -> bool:
+        """Return whether the graph has processed the last delivery, and end that if so. Not inside the block of `delivering`."""
+        if self._turn is None or running_turn(self._graph) != self._turn:
+            self._end_delivery()
+        return self._delivery is None
+
+    def close(self) -> None:
+        """Stop waiting for the graph to process the last delivery. Its events are then never finished."""
+        if not self.is_processed():
+            self._failure = self._failure or "it was closed while the graph processed its events"
+            self._end_delivery()
+
+    def _end_delivery(self) -> None:
+        delivery = self._delivery
+        if delivery is None:
+            return
+        self._delivery = None
+        for queue in delivery.keeping:
+            queue.keep_arrivals(False)
+        raised = raised_since(self._graph, self._route, delivery.raised_before)
         if raised is not None:
             self._failure = self._failure or "the observer {} raised {}".format(*raised)
         # Forgets the queues that were closed.
         self._review()
         # An observer may have attached another one, which has got some of the events.
-        for queue in {*queues, *self._queues()}:
+        for queue in {*delivery.queues, *self._queues()}:
             self._earlier_failures.setdefault(queue, 0)
             if queue.kind == "observer" or (self._streams and not queue.may_drop):
                 levels = queue.levels()
                 self._marks[queue] = levels.taken + levels.waiting
-        self._delivering = False
         self.delivered.set()
 
     def _review(self) -> None:
@@ -136,7 +158,7 @@ class Downstream:
     def has_finished(self, marks: Marks | None = None) -> bool:
         """Return whether the events before these marks are finished, and nothing has failed. None: all delivered events."""
         if marks is None:
-            return self.failure() is None and not self._marks and not self._delivering
+            return self.failure() is None and not self._marks and self._delivery is None
         return all(_has_reached(queue, mark) for queue, mark in marks.items()) and self.failure() is None
 
     def unfinished(self) -> list[QueueNote]:

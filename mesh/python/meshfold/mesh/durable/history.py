@@ -81,15 +81,17 @@ class HistoryRead(DurableRead):
         return self._ahead or not self._downstream.has_finished()
 
     async def _resume(self) -> Follower:
-        position, store = Position(since_ns=self.options.since_ns), self._committer.store
+        position = Position(since_ns=self.options.since_ns)
         if self.options.name is not None:
-            if saved := await store.note(self._key):
-                position, self._seeking, self._redelivers = (
-                    Position.decode(saved[1:]),
-                    None,
-                    saved[:1] == _BEHIND,
-                )
+            # The operators have had the events up to the position of a closed bridge, also if no cut has saved it yet.
+            unsaved = self._committer.unsaved_note(self._key) if self._in_cut else None
+            saved = await self._committer.store.note(self._key)
+            if saved:
                 self.committed({self._key: saved})
+            if note := unsaved or saved:
+                position = Position.decode(note[1:])
+                self._seeking = None
+                self._redelivers = note[:1] == _BEHIND
             if self._in_cut:
                 await self._committer.restore()
         follower = self._log.follow([self.route], position)
@@ -343,16 +345,20 @@ class HistoryRead(DurableRead):
         if self._state == "closed":
             return
         await super()._close()
-        if self.options.name is not None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_S):
-                    await poll_until(self._observers_are_through)
         self._runtime.problems.clear(self._held_up)
         if self in self._committer.inputs:
             await self._committer.remove_input(self)
         elif self.options.name is not None and not self.busy and self._consumed() >= self._delivered:
             await self._save(self.notes(final=True))
 
+    async def _await_observers(self) -> None:
+        if self.options.name is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_S):
+                    await poll_until(self._observers_are_through)
+
     def _observers_are_through(self) -> bool:
+        if not self._downstream.is_processed():
+            return False
         working = any(queue.kind == "observer" for queue in self._downstream.unfinished())
         return not working or self._downstream.failure() is not None

@@ -189,5 +189,12 @@ class DurableRead(Bridge):
         await self._stop_jobs()
         self._state = "closed"
         self._runtime.problems.clear(self._problem)
-        if self._follower is not None:
-            await self._follower.close()
+        try:
+            if self._follower is not None:
+                await self._follower.close()
+            await self._await_observers()
+        finally:
+            self._downstream.close()
+
+    async def _await_observers(self) -> None:
+        """Let the observers finish before this reader closes. Without a position to save, there is no need to wait."""
