@@ -18,16 +18,21 @@ __all__ = ("RUN_S", "Machine", "Server", "wait_for")
 
 #: Timeout for commands and conditions. No test depends on their speed.
 RUN_S = 100.0
+#: The pause after a condition was false is as long as its check took, within these limits.
+PAUSE_MIN_S = 0.1
+PAUSE_MAX_S = 2.0
 
 
 def wait_for(condition: Callable[[], Any], what: Callable[[], str]) -> Any:
     """Wait until `condition` returns a true value, and return it. `what` describes the state for the error message."""
     deadline = time.monotonic() + RUN_S
     while time.monotonic() < deadline:
+        begun = time.monotonic()
         found = condition()
         if found:
             return found
-        select([], [], [], 0.1)
+        # A condition that runs a command takes the processor from the processes that it waits for.
+        select([], [], [], min(max(time.monotonic() - begun, PAUSE_MIN_S), PAUSE_MAX_S))
     raise AssertionError(f"not reached within {RUN_S:.0f} s: {what()}")
 
 

@@ -221,6 +221,7 @@ def kept_out(answer: subprocess.CompletedProcess[str]) -> None:
     assert answer.stdout == ""
 
 
+@pytest.mark.soak
 def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine) -> None:
     mesh.ask("invite", "leaver", "--out", "leaver.token")
     mesh.ask("join", "--dir", "leaver", "--token-file", "leaver.token")
@@ -244,6 +245,7 @@ def test_a_retired_member_is_refused_and_a_voter_cannot_be_retired(mesh: Machine
     assert "names 0 members" in nobody.stderr
 
 
+@pytest.mark.soak
 def test_whoever_holds_no_grant_is_told_which_one_and_gets_exit_code_three(mesh: Machine) -> None:
     mesh.ask("invite", "stranger", "--no-grants", "--out", "stranger.token")
     mesh.ask("join", "--dir", "stranger", "--token-file", "stranger.token")
@@ -304,6 +306,7 @@ def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
         ("route watch edge/host/cpu --count 2", "2>&- >&- <&-", 0, ""),
     ],
 )
+@pytest.mark.soak
 def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     mesh: Machine, command: str, redirected: str, code: int, said: str
 ) -> None:
@@ -314,6 +317,7 @@ def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     assert len(answer.stderr.strip().splitlines()) == (1 if said else 0), answer.stderr
 
 
+@pytest.mark.soak
 def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
     program = f"{shlex.quote(sys.executable)} -m meshfold.mesh up --for 1s --dir"

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from machines import RUN_S, Machine, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.deploy, pytest.mark.timeout(900)]
 
 HANDBOOK = Path(__file__).parents[1] / "docs/operate"
 CONTEXT = "--context node/context.json"

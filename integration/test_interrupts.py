@@ -18,7 +18,7 @@ import pytest
 from machines import RUN_S, Machine, wait_for
 from meshfold.mesh.up.stale_state import remove_stale
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 TOOL = Path(__file__).parent.parent / "tools" / "kill_workers.py"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("mode", ["work", "queue"])
 def test_killed_workers_produce_what_one_process_produces(mode: str) -> None:
     command = [sys.executable, str(TOOL), mode, "--events", "10000", "--kills", "4", "--seed", "1"]

@@ -65,7 +65,7 @@ def test_up_posts_the_traces_of_every_node_to_the_receiver_it_is_given(up: Calla
     assert sent[arrived.parent].trace == arrived.trace
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until: Callable[..., Any]) -> None:
     process = up()
     until(lambda: ready(process), "a running mesh")
@@ -108,7 +108,7 @@ def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until:
     assert "has ended" in said
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
     process = up("--nodes", "4", "--for", "6s")
     code, document = process.finish()
@@ -125,7 +125,7 @@ def test_each_of_n_nodes_is_a_member_that_reads(up: Callable[..., Any]) -> None:
     assert process.leftovers() == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_of_three_members_three_are_voters_and_one_that_leads_may_be_killed(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -169,7 +169,7 @@ def test_more_voters_than_members_or_an_even_number_are_refused(up: Callable[...
         assert said in process.errors()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -193,7 +193,7 @@ def test_a_leader_that_is_told_to_step_down_is_followed_by_a_higher_token(
     assert code == 0, process.errors()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("victim", ["edge", "hub", "nats-server"])
 def test_a_killed_child_is_named_restarted_and_leaves_nothing(
     up: Callable[..., Any], until: Callable[..., Any], victim: str
@@ -215,7 +215,7 @@ def test_a_killed_child_is_named_restarted_and_leaves_nothing(
     assert process.leftovers() == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     up: Callable[..., Any], until: Callable[..., Any]
 ) -> None:
@@ -235,7 +235,7 @@ def test_a_server_that_dies_again_and_again_ends_up_with_exit_code_one(
     assert process.leftovers() == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("children", [0, 1, 2, 3])
 def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     up: Callable[..., Any], until: Callable[..., Any], children: int

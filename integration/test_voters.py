@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from machines import Machine, Server, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 NAMES = ("hub-1", "hub-2", "hub-3")
 

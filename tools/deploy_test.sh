@@ -14,7 +14,7 @@ MESHFOLD_TEST_JAEGER=$(tools/build_jaeger.sh)
 export DOCKER_HOST MESHFOLD_TEST_JAEGER MESHFOLD_TEST_IMAGE=meshfold-test/node:ci
 tools/image.sh "$MESHFOLD_TEST_IMAGE"
 
-echo "test-deploy: the image, containers and Jaeger" >&2
+echo "test-deploy: hosts, NATS servers, the image, containers and Jaeger" >&2
 .venv/bin/python -m pytest -m deploy "$@"
 echo "test-deploy: Kubernetes" >&2
 tools/cluster_test.sh

@@ -7,7 +7,7 @@ from pathlib import Path
 import idle_voters
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 
 def test_a_group_that_is_left_alone_holds_no_election(monkeypatch: pytest.MonkeyPatch) -> None:
