@@ -333,6 +333,33 @@ async def test_a_login_that_an_earlier_life_spared_is_refused_from_the_next_star
         assert refused_by(authority_of(mesh), login_pub) == now_s
 
 
+def test_sparing_a_login_never_admits_one_that_was_refused_before(mesh: LocalMesh) -> None:
+    key, other = (Ed25519PrivateKey.generate().public_key().public_bytes_raw() for _ in range(2))
+    now_s = int(time.time())
+    authority_of(mesh).revoke_logins(frozenset(), {key: now_s - 60}, now_s)
+    # Opened again, as after a restart.
+    authority = authority_of(mesh)
+    authority.revoke_logins(frozenset(), {key: now_s}, now_s, spare=frozenset({key}))
+    assert refused_by(authority, key) == now_s - 60
+    authority.revoke_logins(frozenset(), {other: now_s}, now_s, spare=frozenset({key, other}))
+    assert refused_by(authority, key) == now_s - 60
+    assert refused_by(authority, other) == 0
+    authority.revoke_logins(frozenset(), {}, now_s)
+    assert refused_by(authority, key) == now_s
+    authority.revoke_logins(frozenset(), {key: now_s + 9}, now_s, spare=frozenset({key}))
+    assert refused_by(authority, key) == now_s
+
+
+def test_a_retired_key_is_never_spared(mesh: LocalMesh) -> None:
+    authority = authority_of(mesh)
+    key = Ed25519PrivateKey.generate().public_key().public_bytes_raw()
+    now_s = int(time.time())
+    authority.revoke_logins(
+        frozenset(), {key: now_s}, now_s, retired={key: now_s + 9}, spare=frozenset({key})
+    )
+    assert refused_by(authority, key) > now_s + 9
+
+
 def test_a_retired_key_is_named_until_its_identity_and_its_last_login_ended(mesh: LocalMesh) -> None:
     authority = authority_of(mesh)
     key, other = (Ed25519PrivateKey.generate().public_key().public_bytes_raw() for _ in range(2))

@@ -104,6 +104,8 @@ class AuthorityFolder:
         self.accounts = accounts
         self._signing_key = signing_key
         self._revoked = _Revoked()
+        #: spared login key -> until when its logins were refused before it was spared, or 0
+        self._spared: dict[bytes, int] = {}
 
     @property
     def cluster(self) -> bytes:
@@ -298,10 +300,11 @@ class AuthorityFolder:
         :param logins: login key -> logins issued until this time are refused
         :param ended_s: revocations of logins that expired before this time are dropped
         :param retired: login key -> when the node's identity and last login end; all its logins are refused until then
-        :param spare: keys among `logins` whose old login the broker accepts a moment longer
+        :param spare: keys whose newest revocation waits for a call without them. Logins that were refused before stay refused.
         """
         gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
         until = dict(self._revoked.logins)
+        self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in spare}
         for key, until_s in logins.items():
             # Logins that were signed since the last revocation are dated at least a second after it.
             until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)
@@ -314,8 +317,9 @@ class AuthorityFolder:
         if not self.accounts.system_jwt:
             return
         signing_pub = Ed25519PrivateKey.from_private_bytes(self._signing_key).public_key().public_bytes_raw()
-        named = self._revoked.logins | dict.fromkeys(self._revoked.retired, FOR_GOOD_S)
-        told = {key: until_s for text, until_s in named.items() if (key := bytes.fromhex(text)) not in spare}
+        recorded = {bytes.fromhex(key): until_s for key, until_s in self._revoked.logins.items()}
+        named = recorded | self._spared | dict.fromkeys(self.retired, FOR_GOOD_S)
+        told = {key: until_s for key, until_s in named.items() if until_s}
         account_jwt = mint_account(
             load_secret(self.path / "issuer" / OPERATOR_KEY), self.accounts.account_pub, (signing_pub,), told
         )
