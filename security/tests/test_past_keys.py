@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 from hostile import VARIANTS, refused_as
@@ -11,6 +12,7 @@ from meshfold.core.model.registry import Action
 from meshfold.security import Capability, Raise
 from meshfold.security.caveat import Caveat, CaveatKind
 from meshfold.security.epochs import OVERLAP_MS
+from meshfold.security.key_tree import path_of
 from meshfold.security.past_keys import past_slots
 from parties import SECRET, Mesh, Party
 
@@ -107,6 +109,52 @@ def test_without_a_range_or_without_the_right_to_open_there_is_no_key() -> None:
     assert {key_class for key_class, _, _ in meta.keyring.held_of_the_past()} == {"m"}
     assert past.opened(meta) == []
     assert meta.opener.open_recorded("m", SECRET, past.frames[2].meta_only()).meta == b"the metadata"
+
+
+@pytest.mark.parametrize("read", [">", "read.logical.edge.>", SECRET.text])
+@pytest.mark.parametrize("replay", [">", "read.logical.edge.>", SECRET.text])
+def test_earlier_keys_are_for_what_a_node_may_both_read_and_replay(read: str, replay: str) -> None:
+    past = Past()
+    past.rotate((), ROUNDS + 1)
+    party = past.reader(Capability(READING, read), replaying(0, ROUNDS, replay, Action(0)))
+    assert past.opened(party) == list(range(ROUNDS + 1))
+    narrower = max(path_of(read), path_of(replay), key=len)
+    assert {path for _, path, _ in party.keyring.held_of_the_past()} == {narrower}
+    part = past.reader(Capability(READING, read), replaying(2, 3, replay, Action(0)))
+    assert past.opened(part) == [2, 3]
+
+
+def test_a_node_that_may_read_one_route_and_replay_another_gets_no_earlier_keys() -> None:
+    past = Past()
+    grant = past.mesh.grant(
+        past.mesh.outsider,
+        Capability(READING, SECRET.text),
+        replaying(0, ROUNDS, "read.logical.hub.>", Action(0)),
+    )
+    assert past_slots([grant], past.raises) == []
+
+
+def test_each_class_of_earlier_keys_is_given_once_and_only_as_wide_as_its_right() -> None:
+    past = Past()
+    grant = past.mesh.grant(
+        past.mesh.outsider,
+        Capability(READING, SECRET.text),
+        Capability(Action.META_READ, "read.logical.edge.>"),
+        replaying(0, ROUNDS, ">", Action(0)),
+    )
+    given = {(slot.key_class, slot.path) for slot in past_slots([grant], past.raises)}
+    assert given == {("m", SECRET.tokens[:3]), ("d", SECRET.tokens)}
+
+
+@pytest.mark.parametrize("limited", ["read", "replay"])
+def test_a_grant_for_events_since_a_time_gets_no_key_that_began_before(limited: str) -> None:
+    past = Past()
+    since = (Caveat(CaveatKind.SINCE_MS, (past.raises[3].activate_ms,)),)
+    read = Capability(READING, SECRET.text, since if limited == "read" else ())
+    replay = replaying(0, ROUNDS, ">", Action(0))
+    if limited == "replay":
+        replay = replace(replay, caveats=replay.caveats + since)
+    assert past.opened(past.reader(read, replay)) == [4, 5, 6]
 
 
 def test_a_live_frame_of_an_old_epoch_stays_refused_for_whoever_may_replay_it() -> None:

@@ -5,7 +5,8 @@ Such a grant names a range of policy epochs. It includes the key epochs that beg
 All keys below a node of the tree can be derived from its key. So the key of a node is included only if no epoch below it began
 after the range. Otherwise, the nodes below are considered one by one.
 
-Payload keys also need PAYLOAD_OPEN, and metadata keys need META_READ. A grant without a range includes no earlier keys.
+Payload keys also need PAYLOAD_OPEN, and metadata keys need META_READ, from any grant. Keys are included where the patterns of both rights
+overlap. If either is only for events since a time, so are the keys. A grant without a range includes no earlier keys.
 """
 
 from __future__ import annotations
@@ -37,10 +38,21 @@ class PastSlot(NamedTuple):
 
 
 class _Term(NamedTuple):
-    """An epoch of a node, and the policy epoch in which it began."""
+    """An epoch of a node, and the policy epoch and the time at which it began."""
 
     vector: Vector
     policy_epoch: int
+    began_ms: int
+
+
+class _Scope(NamedTuple):
+    """What a node may both read and replay: one class of keys below a path, in a range of policy epochs, since a time."""
+
+    key_class: str
+    path: Path
+    first: int
+    last: int
+    since_ms: int
 
 
 def _path(pattern: str) -> Path:
@@ -51,11 +63,11 @@ def _terms(raises: Sequence[Raise], path: Path) -> list[_Term]:
     """Return every epoch that a node has had, oldest first."""
     own = [one for one in raises if one.shreddable and one.path == path]
     if own:
-        return [_Term(one.vector, one.policy_epoch) for one in own]
+        return [_Term(one.vector, one.policy_epoch, one.activate_ms) for one in own]
     size = len(path) + 1
-    terms = [_Term((0,) * size, 0)]
+    terms = [_Term((0,) * size, 0, 0)]
     terms += [
-        _Term((one.vector + (0,) * size)[:size], one.policy_epoch)
+        _Term((one.vector + (0,) * size)[:size], one.policy_epoch, one.activate_ms)
         for one in raises
         if not one.shreddable and path[: len(one.path)] == one.path
     ]
@@ -80,13 +92,43 @@ def _nodes(raises: Sequence[Raise], path: Path) -> list[Path]:
     return [path, *sorted(below, key=len)]
 
 
-def _classes(capability: Capability, capabilities: Iterable[Capability]) -> list[str]:
-    """Return the classes of keys that the holder may have for the pattern of a capability."""
-    held = Action(0)
-    for one in capabilities:
-        if pattern_covers(one.pattern, capability.pattern):
-            held |= one.actions
-    return [key_class for action, key_class in _CLASSES.items() if held & action]
+def _overlap(pattern: str, other: str) -> str | None:
+    """Return the pattern of the addresses that both match. Two patterns are either nested or have nothing in common."""
+    if pattern_covers(pattern, other):
+        return other
+    return pattern if pattern_covers(other, pattern) else None
+
+
+def _scopes(capabilities: Sequence[Capability]) -> list[_Scope]:
+    """Return the overlaps of each right to replay with each right to read, shortest path first."""
+    scopes: set[_Scope] = set()
+    for replay in capabilities:
+        spans = [caveat.values for caveat in replay.caveats if caveat.kind is CaveatKind.EPOCHS]
+        if not replay.actions & Action.REPLAY_READ or not spans:
+            continue
+        first = max(span[0] for span in spans)
+        last = min(span[1] for span in spans)
+        for read in capabilities:
+            pattern = _overlap(replay.pattern, read.pattern)
+            if pattern is None:
+                continue
+            caveats = (*replay.caveats, *read.caveats)
+            times = [caveat.limit for caveat in caveats if caveat.kind is CaveatKind.SINCE_MS]
+            scopes.update(
+                _Scope(key_class, _path(pattern), first, last, max(times, default=0))
+                for action, key_class in _CLASSES.items()
+                if read.actions & action
+            )
+    return sorted(scopes, key=lambda scope: (len(scope.path), scope))
+
+
+def _includes(scope: _Scope, raises: Sequence[Raise], path: Path, term: _Term) -> bool:
+    """Return whether the key of an epoch of a node opens nothing outside a scope."""
+    return (
+        scope.first <= term.policy_epoch <= scope.last
+        and term.began_ms >= scope.since_ms
+        and _whole(raises, path, term.vector, scope.last)
+    )
 
 
 def past_slots(grants: Iterable[Grant], raises: Sequence[Raise]) -> list[PastSlot]:
@@ -95,27 +137,20 @@ def past_slots(grants: Iterable[Grant], raises: Sequence[Raise]) -> list[PastSlo
     :param raises: all key rotations since the mesh was created, in their order
     :raises FrameRejected: with reason `limit` if there are too many keys for one packet
     """
-    capabilities = [one for grant in grants for one in grant.capabilities]
-    found: dict[PastSlot, None] = {}
-    for capability in capabilities:
-        spans = [one.values for one in capability.caveats if one.kind is CaveatKind.EPOCHS]
-        if not capability.actions & Action.REPLAY_READ or not spans:
-            continue
-        first, last = max(span[0] for span in spans), min(span[1] for span in spans)
-        given: set[tuple[Path, Vector]] = set()
-        for path in _nodes(raises, _path(capability.pattern)):
+    capabilities = [capability for grant in grants for capability in grant.capabilities]
+    given: dict[PastSlot, None] = {}
+    for scope in _scopes(capabilities):
+        for path in _nodes(raises, scope.path):
             for term in _terms(raises, path):
-                if not first <= term.policy_epoch <= last or not _whole(raises, path, term.vector, last):
-                    continue
-                above = ((path[:depth], term.vector[: depth + 1]) for depth in range(len(path)))
-                if any(one in given for one in above):
-                    continue
-                given.add((path, term.vector))
-                for key_class in _classes(capability, capabilities):
-                    found[PastSlot(key_class, path, term.vector)] = None
-    if len(found) > PAST_MAX:
+                above = (
+                    PastSlot(scope.key_class, path[:depth], term.vector[: depth + 1])
+                    for depth in range(len(path))
+                )
+                if _includes(scope, raises, path, term) and not any(slot in given for slot in above):
+                    given[PastSlot(scope.key_class, path, term.vector)] = None
+    if len(given) > PAST_MAX:
         raise FrameRejected(
             "limit",
-            f"the grants include {len(found)} earlier keys, at most {PAST_MAX} are possible; narrow the pattern or the range",
+            f"the grants include {len(given)} earlier keys, at most {PAST_MAX} are possible; narrow the pattern or the range",
         )
-    return list(found)
+    return list(given)

@@ -118,10 +118,16 @@ def key_is_gone(runtime: Runtime, route: Route[Any], header: Header, attempts: i
         return True
     current = epochs.vector(tokens, runtime.clock.now_ms())
     if vector < current and attempts >= PAST_KEY_ATTEMPTS:
+        # A grant to read since a time gives no key that began before, whatever may be replayed.
+        limited = any(
+            runtime.book.opens_since(runtime.identity.tag, action, route.addr)
+            for action in (Action.META_READ, Action.PAYLOAD_OPEN)
+        )
+        reading = " --action META_READ --action PAYLOAD_OPEN" if limited else ""
         raise GrantDenied(
             f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
             " under a key that was replaced",
-            fix=f"to allow it, run: meshfold grant issue {name} {route.text} --action REPLAY_READ"
+            fix=f"to allow it, run: meshfold grant issue {name} {route.text}{reading} --action REPLAY_READ"
             f" --caveat epochs=0..{runtime.policy_epoch}",
             principal=name,
             action="REPLAY_READ",
