@@ -33,7 +33,7 @@ def test_a_folder_or_anything_in_it_that_another_user_made_is_refused(tmp_path: 
     for name in ("folder", "file", "link"):
         (tmp_path / name).mkdir()
     (tmp_path / "file" / "context.json").touch()
-    (tmp_path / "link" / "authority").symlink_to(tmp_path)
+    (tmp_path / "link" / "authority").symlink_to("nothing")
     for path in (tmp_path / "folder", tmp_path / "file/context.json", tmp_path / "link/authority"):
         assert state_folder(tmp_path / path.relative_to(tmp_path).parts[0])
         os.chown(path, STRANGER, STRANGER, follow_symlinks=False)

@@ -101,7 +101,10 @@ class Fence:
     def _write(self, highest: dict[str, int]) -> None:
         fresh = self._path.with_suffix(self._path.suffix + ".new")
         try:
-            fresh.write_bytes(msgspec.json.encode(_File(highest, _crc(highest))))
+            # What has this name may be a link.
+            fresh.unlink(missing_ok=True)
+            with fresh.open("xb") as file:
+                file.write(msgspec.json.encode(_File(highest, _crc(highest))))
             sync_path(fresh)
             fresh.replace(self._path)
             sync_path(self._path.parent)

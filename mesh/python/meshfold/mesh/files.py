@@ -15,7 +15,7 @@ from typing import Final
 from meshfold.core.errors import ConfigError
 from meshfold.core.files import sync_path
 
-__all__ = ("FileWriter", "as_config_error", "read_named", "read_named_text", "write_private")
+__all__ = ("FileWriter", "as_config_error", "leads_outside", "read_named", "read_named_text", "write_private")
 
 #: Seconds before `FileWriter` tries a failed write again.
 RETRY_S: Final = 1.0
@@ -30,6 +30,11 @@ def as_config_error(action: str) -> Generator[None]:
         raise ConfigError(
             f"cannot {action}: {error.filename}: {error.strerror}", item=str(error.filename)
         ) from error
+
+
+def leads_outside(path: Path, folder: Path) -> bool:
+    """Return whether a path is outside a folder once all symbolic links are followed. It does not have to exist."""
+    return not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(folder))
 
 
 def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes:
@@ -68,13 +73,15 @@ def read_named_text(path: Path, bytes_max: int, item: str) -> str:
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Replace a file atomically and durably, with mode 0600.
+    """Replace a file atomically and durably, with mode 0600. A symbolic link is replaced, not followed.
 
     :raises OSError: with the name of the file, which the system leaves out if the disk is full
     """
     fresh = path.with_name(path.name + ".new")
     try:
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        # What has this name may be a link, or readable by others.
+        fresh.unlink(missing_ok=True)
+        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import pwd
@@ -12,9 +13,10 @@ from pathlib import Path
 from typing import IO, Final, Self
 
 from meshfold.core.errors import ConfigError
+from meshfold.mesh.files import leads_outside
 from meshfold.mesh.forks import register_after_fork
 
-__all__ = ("FolderLock", "is_trusted", "state_folder", "user_folder")
+__all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "user_folder")
 
 #: A folder with one of these files is a state folder.
 OURS: Final = frozenset(
@@ -22,6 +24,8 @@ OURS: Final = frozenset(
 )
 #: Entries of an empty file system.
 IGNORED: Final = frozenset({"lost+found"})
+#: The folder in which a service keeps its links to context files. Nothing is written through them.
+CONTEXTS: Final = "contexts"
 
 
 def state_folder(path: Path, option: str = "--dir") -> Path:
@@ -29,8 +33,8 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
 
     The folder and its entries must belong to this user or root. Write permission for everybody is removed.
 
-    :raises ConfigError: if it has other files, cannot be read, belongs to another user, or the path has characters that the shell
-        should have replaced
+    :raises ConfigError: if it has other files, cannot be read, belongs to another user, has a symbolic link that leads out of it,
+        or the path has characters that the shell should have replaced
     """
     text = str(path)
     if text.startswith("~") or "$" in text or "\0" in text:
@@ -58,7 +62,42 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
             fix="choose a folder that is empty or new",
             item=option,
         )
+    check_links(found)
     return found
+
+
+def check_links(folder: Path) -> None:
+    """Return if no symbolic link leads out of a state folder. Meshfold chooses the names in it, and would write through such a link.
+
+    :raises ConfigError: if one does, or a folder of this user in it cannot be listed
+    """
+    waiting = [folder]
+    while waiting:
+        for entry in _entries(waiting.pop()):
+            path = Path(entry.path)
+            if entry.is_dir(follow_symlinks=False):
+                waiting.append(path)
+            elif entry.is_symlink() and path.parent != folder / CONTEXTS and leads_outside(path, folder):
+                raise ConfigError(
+                    f"{path} is a symbolic link that leads out of the state folder",
+                    fix="remove it. To use another disk, mount it there, or move the whole folder",
+                    item=str(path),
+                )
+
+
+def _entries(folder: Path) -> list[os.DirEntry[str]]:
+    """Return the entries of a folder; none if it is gone, or another user keeps it closed, as root does with `lost+found`."""
+    try:
+        return list(os.scandir(folder))
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            if isinstance(error, PermissionError) and folder.stat().st_uid == os.geteuid():
+                raise ConfigError(
+                    f"cannot use the state directory {folder}: {error.strerror}",
+                    fix=f"chmod u+rwx {folder}",
+                    item=str(folder),
+                ) from error
+        return []
 
 
 def user_folder(variable: str, below_home: str, environ: Mapping[str, str] | None = None) -> Path | None:
@@ -140,6 +179,7 @@ class FolderLock:
         """
         if self._file is not None:
             return self
+        check_links(self._folder)
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             file = (self._folder / self._name).open("ab")

@@ -203,9 +203,8 @@ class Network(Closing):
                     fix=f"add {info.name} with use=",
                     item=info.name,
                 )
-        write_file(
-            path, write_network(self.describe(), syntax_of(path), lambda port: self.route(port).schema)
-        )
+        data = write_network(self.describe(), syntax_of(path), lambda port: self.route(port).schema)
+        write_file(path, data, follow_link=True)
 
     @classmethod
     def _from_spec(cls, spec: NetworkSpec, where: str, options: LoadOptions) -> Self:

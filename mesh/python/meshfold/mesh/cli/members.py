@@ -148,7 +148,9 @@ def renew(
     Example: meshfold renew --dir ./mesh --key-file ./root.key
     """
     from meshfold.mesh.enrolment import AuthorityFolder
+    from meshfold.mesh.folders import check_links
 
+    check_links(folder)
     authority = AuthorityFolder.open(folder / "authority")
     authority.renew(root_lock(passphrase_file, key_file, new=False), time.time_ns() // 1_000_000)
     until_ms = authority.issuer.certificate.not_after_ms

@@ -26,6 +26,10 @@ def new_app(
 
     Example: meshfold new app kilns
     """
+    if folder.is_symlink():
+        raise ConfigError(
+            f"{folder} is a symbolic link", fix="name a folder: meshfold new app FOLDER", item=str(folder)
+        )
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ConfigError(
             f"{folder} exists and is not an empty folder",

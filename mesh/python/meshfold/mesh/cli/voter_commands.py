@@ -209,9 +209,11 @@ def rebuild(
     Example: meshfold voter rebuild --dir ./hub-2 --key-file ./root.key --yes
     """
     from meshfold.mesh.config.find_mesh import find_mesh
+    from meshfold.mesh.folders import check_links
     from meshfold.mesh.voter import rebuild as rebuilding
     from meshfold.security import Identity
 
+    check_links(folder)
     context, _ = find_mesh(None, None, {"dir": str(folder)})
     name = name or context.member or Identity.parse(context.voters[0]).name
     found = rebuilding.rebuild(

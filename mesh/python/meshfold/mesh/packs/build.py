@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -9,7 +10,8 @@ from typing import Final
 
 import msgspec
 from meshfold.core.actors.files.syntax import convert, parse, write_file
-from meshfold.mesh.files import read_named
+from meshfold.core.errors import PackRefused
+from meshfold.mesh.files import leads_outside, read_named
 from meshfold.mesh.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
 from meshfold.mesh.packs.manifest import MANIFEST, PackManifest
 from meshfold.mesh.packs.pack import SIGNATURES, Pack
@@ -27,19 +29,19 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
 
     Each template is made once, to check it and to find its ports and parameters. So this imports the wheel of a Python pack.
 
-    :param folder: has `pack.toml` and the files that it names
-    :param out: the file to write, or a folder for `NAME-VERSION.mfpack`
+    :param folder: has `pack.toml` and the files that it names. No symbolic link may lead from them out of the folder.
+    :param out: the file to write, or a folder for `NAME-VERSION.mfpack`, which must not be a symbolic link
     :param keys: the keys that sign it
     :raises ConfigError: if a file cannot be read
     :raises WiringError: if `pack.toml` or a network is not valid, or `out` cannot be written
-    :raises PackRefused: if the result could not be loaded or used
+    :raises PackRefused: if a source is not a regular file inside the folder, or the result could not be loaded or used
     """
     path = Path(folder) / RECIPE
-    document = parse(read_named(path, RECIPE_BYTES_MAX, RECIPE), "toml", str(path))
+    document = parse(_read_source(Path(folder), RECIPE, RECIPE_BYTES_MAX), "toml", str(path))
     recipe = convert(document, PackManifest, str(path))
     paths = sorted({template.file for template in recipe.templates.values()})
     check_paths([*paths, MANIFEST, SIGNATURES])
-    files = {name: read_named(Path(folder) / name, PACK_BYTES_MAX, name) for name in paths}
+    files = {name: _read_source(Path(folder), name, PACK_BYTES_MAX) for name in paths}
     recipe = msgspec.structs.replace(recipe, files={name: pack_digest(data) for name, data in files.items()})
     draft = Pack.inspect(_archive(recipe, files, ()))
     with tempfile.TemporaryDirectory(prefix="meshfold-pack-") as site:
@@ -47,9 +49,24 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
         templates = {name: describe(draft, name, make(draft, name, Path(site))) for name in recipe.templates}
     data = _archive(msgspec.structs.replace(recipe, templates=templates), files, keys)
     Pack.inspect(data)
-    target = Path(out) / f"{recipe.name}-{recipe.version}.mfpack" if Path(out).is_dir() else Path(out)
-    write_file(target, data)
+    named_by_user = not Path(out).is_dir()
+    target = Path(out) if named_by_user else Path(out) / f"{recipe.name}-{recipe.version}.mfpack"
+    write_file(target, data, follow_link=named_by_user)
     return target
+
+
+def _read_source(folder: Path, name: str, bytes_max: int) -> bytes:
+    """Return the content of a regular file inside the folder, which may have come from somebody else."""
+    path = folder / name
+    if leads_outside(path, folder):
+        raise PackRefused(
+            f"{path} leads outside its folder through a symbolic link",
+            fix="if the file belongs in the pack, copy it into the folder",
+            reason="path",
+        )
+    if os.path.exists(path) and not path.is_file():
+        raise PackRefused(f"{path} is not a regular file", reason="path")
+    return read_named(path, bytes_max, name)
 
 
 def _archive(manifest: PackManifest, files: dict[str, bytes], keys: Iterable[PackKey]) -> bytes:

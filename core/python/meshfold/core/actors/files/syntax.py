@@ -47,11 +47,20 @@ def read_file(path: str | Path) -> bytes:
         ) from None
 
 
-def write_file(path: str | Path, data: bytes) -> None:
-    """Replace a file atomically. It keeps its permissions, and is on disk on return."""
-    target = Path(os.path.realpath(path))
+def write_file(path: str | Path, data: bytes, *, follow_link: bool = False) -> None:
+    """Replace a file atomically. It keeps its permissions, and is on disk on return.
+
+    :param follow_link: if `path` is a symbolic link, replace the file that it leads to. Only for a name that the user gave.
+    """
+    target = Path(os.path.realpath(path) if follow_link else path)
     fresh = target.parent / f".meshfold-{os.urandom(8).hex()}"
     try:
+        if not follow_link and target.is_symlink():
+            raise WiringError(
+                f"cannot write {path}: it is a symbolic link",
+                fix="remove the link, or name another file",
+                item=str(path),
+            )
         if target.exists() and not target.is_file():
             raise WiringError(f"cannot write {path}: it is not a regular file", item=str(path))
         with fresh.open("xb") as file:
