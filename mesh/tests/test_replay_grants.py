@@ -60,12 +60,15 @@ async def test_a_reader_whose_grant_began_within_an_epoch_is_told_which_grant_op
             await eventually(lambda: values(seen) == [1])
 
 
-async def test_a_node_that_needs_too_many_earlier_keys_does_not_stop_a_rotation(
+async def test_a_node_that_may_have_too_many_earlier_keys_reads_with_the_newest(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshfold.security.past_keys.PAST_MAX", 2)
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         await grant_outsider(mesh, operator, Capability(READING, COUNTS.address), REPLAY_ALL)
-        async with mesh.node("outsider"):
+        async with mesh.node("outsider") as reader:
             await rotate(operator, edge)
-            assert any("outsider gets no keys" in line for line in hub.session.runtime.problems.lines())
+            await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
+            seen = collect(reader)
+            await reader.read(COUNTS, since="first").ready(WAIT_S)
+            await eventually(lambda: values(seen) == [1])

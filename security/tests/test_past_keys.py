@@ -13,7 +13,7 @@ from meshfold.security import Capability, Raise
 from meshfold.security.caveat import Caveat, CaveatKind
 from meshfold.security.epochs import OVERLAP_MS
 from meshfold.security.key_tree import path_of
-from meshfold.security.past_keys import past_slots
+from meshfold.security.past_keys import PAST_MAX, past_slots
 from parties import SECRET, Mesh, Party
 
 READING = Action.META_READ | Action.PAYLOAD_OPEN
@@ -217,8 +217,10 @@ def test_a_recorded_frame_is_still_checked() -> None:
     assert party.opener.open_recorded("d", SECRET, raw).payload == b"the payload"
 
 
-def test_a_grant_of_too_many_old_keys_is_refused() -> None:
+def test_a_grant_of_too_many_old_keys_gives_the_newest() -> None:
     past = Past()
     many = [Raise(SECRET.tokens, number, number, 1, above=(0,) * 6) for number in range(1, 2_000)]
     grant = past.mesh.grant(past.mesh.outsider, replaying(0, 1))
-    assert refused_as(lambda: past_slots([grant], many)) == "limit"
+    slots = past_slots([grant], many)
+    assert len(slots) == PAST_MAX
+    assert {slot.vector[-1] for slot in slots} == set(range(2_000 - PAST_MAX // 2, 2_000))

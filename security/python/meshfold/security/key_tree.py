@@ -185,7 +185,6 @@ class KeyTree:
         """Return the keys of earlier epochs that grants with REPLAY_READ include, except those that were shredded.
 
         :param past: all key rotations since the mesh was created, in their order
-        :raises FrameRejected: with reason `limit` if there are too many keys for one packet
         """
         found: dict[Slot, bytes] = {}
         for key_class, path, vector in past_slots(grants, past):

@@ -11,10 +11,10 @@ overlap. If either is only for events since a time, so are the keys. A grant wit
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
 from meshfold.security.capability import Capability, pattern_covers
 from meshfold.security.caveat import CaveatKind
@@ -23,7 +23,7 @@ from meshfold.security.grant import Grant
 
 __all__ = ("PastSlot", "past_slots")
 
-#: How many earlier keys a packet can contain. If a grant needs more, use a narrower pattern or range.
+#: How many earlier keys a packet can contain. A node that may have more gets the newest.
 PAST_MAX: Final = 1_024
 _CLASSES: Final = {Action.META_READ: "m", Action.PAYLOAD_OPEN: "d", Action.DEBUG_READ: "x"}
 Path = tuple[str, ...]
@@ -132,13 +132,13 @@ def _includes(scope: _Scope, raises: Sequence[Raise], path: Path, term: _Term) -
 
 
 def past_slots(grants: Iterable[Grant], raises: Sequence[Raise]) -> list[PastSlot]:
-    """Return which keys of earlier and current epochs the capabilities with REPLAY_READ include.
+    """Return which keys of earlier and current epochs the capabilities with REPLAY_READ include: the newest `PAST_MAX`.
 
     :param raises: all key rotations since the mesh was created, in their order
-    :raises FrameRejected: with reason `limit` if there are too many keys for one packet
     """
     capabilities = [capability for grant in grants for capability in grant.capabilities]
-    given: dict[PastSlot, None] = {}
+    # With the policy epoch and the time at which each began.
+    given: dict[PastSlot, tuple[int, int]] = {}
     for scope in _scopes(capabilities):
         for path in _nodes(raises, scope.path):
             for term in _terms(raises, path):
@@ -147,10 +147,6 @@ def past_slots(grants: Iterable[Grant], raises: Sequence[Raise]) -> list[PastSlo
                     for depth in range(len(path))
                 )
                 if _includes(scope, raises, path, term) and not any(slot in given for slot in above):
-                    given[PastSlot(scope.key_class, path, term.vector)] = None
-    if len(given) > PAST_MAX:
-        raise FrameRejected(
-            "limit",
-            f"the grants include {len(given)} earlier keys, at most {PAST_MAX} are possible; narrow the pattern or the range",
-        )
-    return list(given)
+                    given[PastSlot(scope.key_class, path, term.vector)] = (term.policy_epoch, term.began_ms)
+    newest = set(heapq.nlargest(PAST_MAX, given, key=given.__getitem__))
+    return [slot for slot in given if slot in newest]

@@ -132,7 +132,7 @@ def key_is_gone(runtime: Runtime, route: Route[Any], header: Header, attempts: i
             principal=name,
             action="REPLAY_READ",
             route=route.text,
-            because="no grant includes that key",
+            because="no grant includes that key, or it is older than the newest 1,024 that the grants include",
         )
     return vector > current and attempts >= NEXT_KEY_ATTEMPTS
 

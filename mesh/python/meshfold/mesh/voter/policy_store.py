@@ -240,12 +240,9 @@ class PolicyStore:
         return [grant for grant in self._runtime.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
 
     def packet_for(self, grantee: Identity, grants: Iterable[Grant]) -> bytes:
-        """Make a key packet with the keys that the grants entitle to.
-
-        :raises FrameRejected: with reason `limit` if they include too many earlier keys
-        """
+        """Make a key packet with the keys that the grants entitle to."""
         self.packets += 1
-        packet = self.tree.packet(
+        return self.tree.packet(
             self._runtime.keys,
             self._runtime.identity,
             grantee,
@@ -254,8 +251,6 @@ class PolicyStore:
             epochs=self.record.epochs,
             past=self._past,
         )
-        self._runtime.problems.clear(_keys_subject(grantee))
-        return packet
 
     def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
         """Raise nodes of the tree to their next epochs. The keys are generated first."""
@@ -482,12 +477,8 @@ class PolicyStore:
             if grantee is None or not grants or runtime.directory.gone(tag, SILENT_S):
                 continue
             if members or self._concerned(grants, paths):
-                try:
-                    packet = self.packet_for(grantee, grants)
-                except FrameRejected as error:
-                    runtime.problems.report(_keys_subject(grantee), f"{grantee.name} gets no keys: {error}")
-                else:
-                    await runtime.transport.publish(runtime.subjects.node("k", tag), packet)
+                packet = self.packet_for(grantee, grants)
+                await runtime.transport.publish(runtime.subjects.node("k", tag), packet)
         await self.publish()
 
     def _concerned(self, grants: list[Grant], paths: list[Path]) -> bool:
@@ -519,8 +510,3 @@ class PolicyStore:
             subject=subject,
         )
         await runtime.transport.publish(subject, frame)
-
-
-def _keys_subject(grantee: Identity) -> str:
-    """The subject of the problem that a node gets no keys."""
-    return f"keys for {grantee.name}"
