@@ -53,6 +53,7 @@ mod path;
 mod rank;
 mod remote;
 mod run;
+mod sides;
 mod templates;
 mod transcript;
 mod turn;
@@ -69,6 +70,7 @@ pub use newest::{KEYS_BYTES_MAX, KEYS_MAX};
 pub use path::{Intake, Path};
 pub use remote::{Incoming, Receipt};
 pub use run::{RUN_MAX, RunInput};
+pub use sides::SideItem;
 pub use transcript::Transcript;
 pub use turn::{Call, Outcome, Step};
 pub use vectorized::{Made, RunCall};
@@ -259,6 +261,8 @@ pub struct Engine {
     pub tracer: Tracer,
     /// Items inside nodes. The last one is processed first.
     stack: Vec<Work>,
+    /// Items of side outputs that the caller has to encode. No other item moves until they are published.
+    unencoded: VecDeque<SideItem>,
     /// Events that wait to enter nodes, ordered by rank.
     arrivals: BinaryHeap<Arrival>,
     arrived: u64,
@@ -316,6 +320,7 @@ impl Engine {
             input: Waiting::default(),
             tracer: Tracer::default(),
             stack: Vec::new(),
+            unencoded: VecDeque::new(),
             arrivals: BinaryHeap::new(),
             arrived: 0,
             observers: VecDeque::new(),

@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use meshfold_core::engine::Outcome;
+use meshfold_core::engine::{Outcome, SideItem};
 use meshfold_core::value::Value;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -195,6 +195,15 @@ impl GraphBase {
     pub(crate) fn given<'py>(&self, py: Python<'py>, value: &Value) -> PyResult<Bound<'py, PyAny>> {
         let value = give(py, value, self)?;
         Ok(value.into_bound(py))
+    }
+
+    /// Encode an item of a side output with the schema of its route. `Err` holds the exception.
+    pub(crate) fn encode_side(&self, py: Python<'_>, side: &SideItem) -> PyResult<Outcome> {
+        let Some(route) = self.route_at(py, side.route as u32) else {
+            return Ok(Outcome::Discard);
+        };
+        let payload = encode(route.get(), &self.given(py, &side.item.value)?)?;
+        Ok(Outcome::Value(Value::encoded(payload)))
     }
 }
 

@@ -7,7 +7,7 @@ use std::slice;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
-use meshfold_core::engine::{Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, Step};
+use meshfold_core::engine::{Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, SideItem, Step};
 use meshfold_core::event::Event;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
@@ -219,7 +219,7 @@ impl GraphBase {
                 Step::Observe(id, event) => (state.callback(*id), state.route_of(py, event)),
                 Step::Apply(call) => (state.callback(call.node), None),
                 Step::ApplyRun(call) => (state.callback(call.node), None),
-                Step::Failed(..) | Step::Tick(..) | Step::Idle => (None, None),
+                Step::Encode(_) | Step::Failed(..) | Step::Tick(..) | Step::Idle => (None, None),
             };
             drop(state);
             match step {
@@ -276,6 +276,7 @@ impl GraphBase {
                 Step::ApplyRun(call) => {
                     self.apply_run(py, callback.as_deref(), *call, &mut interrupted);
                 }
+                Step::Encode(side) => held = self.apply_side(py, *side, &mut interrupted),
                 Step::Failed(id, why) => {
                     self.keep_failure(py, id, &why);
                     self.note(py, id, self.tell_failure(py, id, &why), &mut interrupted);
@@ -330,6 +331,19 @@ impl GraphBase {
         drop(callback);
         let mut state = self.state();
         state.engine.resume(call, outcome);
+        self.keep_lock(state)
+    }
+
+    /// Encode an item of a side output for the engine. Returns the lock if the next step can continue with it.
+    fn apply_side(
+        &self,
+        py: Python<'_>,
+        side: SideItem,
+        interrupted: &mut Option<PyErr>,
+    ) -> Option<MutexGuard<'_, State>> {
+        let outcome = outcome_of(py, self.encode_side(py, &side), interrupted);
+        let mut state = self.state();
+        state.engine.resume_side(side, outcome);
         self.keep_lock(state)
     }
 

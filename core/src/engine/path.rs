@@ -8,7 +8,7 @@
 //! - `Turn` saves the input queue. It is used for an event with only a value, if the engine is idle, and the route has
 //!   credit, and no declared bound, owner or time to live.
 //! - `Columns` saves a separate event for each value. It is used for many values at once, if only one path leads to
-//!   every route and node, and at most one place calls the caller's code.
+//!   every route and node, at most one place calls the caller's code, and no side output leads to a route of records.
 //! - `Queue` saves nothing and is always possible.
 //!
 //! Within a turn, routes that nobody reads pass on briefs instead of events; see `unread.rs`.
@@ -168,6 +168,8 @@ impl Engine {
     fn look_around(&self, route: usize) -> Reach {
         let (mut routes, mut nodes, mut open) = (vec![route], Vec::new(), vec![route]);
         let (mut ok, mut direct, mut calls, mut quiet) = (true, false, 0, true);
+        let lies_here =
+            |at: &usize| !matches!(self.routes[*at].codec, Codec::Json | Codec::Foreign);
         while let Some(at) = open.pop() {
             for id in &self.routes[at].edges {
                 let edge = &self.edges[id];
@@ -189,6 +191,8 @@ impl Engine {
                         ok &= !node.boundary && !node.takes_events() && !nodes.contains(id);
                         // A watermark has its place between single items.
                         ok &= !node.passes_watermarks();
+                        // So has an item of a side output that the caller encodes.
+                        ok &= node.sides.iter().all(|side| lies_here(&side.2));
                         nodes.push(*id);
                         calls += node.foreign() + usize::from(node.sink == Sink::Host);
                         quiet &= node.timed().next().is_none();
@@ -208,8 +212,6 @@ impl Engine {
                 break;
             }
         }
-        let lies_here =
-            |at: &usize| !matches!(self.routes[*at].codec, Codec::Json | Codec::Foreign);
         let here = routes.iter().all(lies_here);
         let function = self.only_function(route).filter(|_| ok && here);
         // A failure of an actor names its event, which a column does not keep.

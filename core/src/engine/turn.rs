@@ -1,12 +1,12 @@
 //! The turn: one input event and everything that it causes.
 //!
-//! Work is done in this order: items inside a node, events that arrive at nodes (by rank), readers of queues, direct
-//! observers, the next input.
+//! Work is done in this order: items of side outputs, items inside a node, events that arrive at nodes (by rank),
+//! readers of queues, direct observers, the next input.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::{Engine, Kind, Moment, RunCall};
+use super::{Engine, Kind, Moment, RunCall, SideItem};
 use crate::brief::Brief;
 use crate::event::{Event, EventId};
 use crate::node::{Node, Run, Sink};
@@ -28,6 +28,8 @@ pub enum Step {
     Apply(Box<Call>),
     /// Run a callback on the items of a run, then call `resume_run`.
     ApplyRun(Box<RunCall>),
+    /// Encode the value of this item for its route, then call `resume_side`.
+    Encode(Box<SideItem>),
     /// Run a tick of this actor, then call `resume_tick`.
     Tick(u32, Inputs),
     /// Wake the reader of this edge's queue, or the worker of this node.
@@ -136,6 +138,9 @@ impl Engine {
             if let Some(step) = self.next.take_if(|_| true) {
                 return step;
             }
+            if let Some(side) = self.unencoded.pop_front() {
+                return Step::Encode(Box::new(side));
+            }
             if let Some(work) = self.stack.pop() {
                 if let Some(step) = self.work(work) {
                     return step;
@@ -191,6 +196,7 @@ impl Engine {
     pub fn idle(&self) -> bool {
         self.input.is_empty()
             && self.stack.is_empty()
+            && self.unencoded.is_empty()
             && self.arrivals.is_empty()
             && self.wakes.is_empty()
             && self.spills.is_empty()
@@ -516,21 +522,6 @@ impl Engine {
         }
     }
 
-    fn give_side(&mut self, id: u32, stage: usize, side: usize, item: Item) {
-        let Some(node) = self.nodes.get(&id) else {
-            return;
-        };
-        let to = node
-            .sides
-            .iter()
-            .find(|(s, o, _)| (*s, *o) == (stage, side));
-        // A side output without a route drops its items. The operator has already counted them.
-        if let Some((_, _, route)) = to {
-            let route = *route;
-            self.land(id, route, item);
-        }
-    }
-
     /// Handle an item that has passed the last stage.
     fn finish(&mut self, id: u32, item: Item) -> Option<Step> {
         let node = self.nodes.get(&id)?;
@@ -550,14 +541,21 @@ impl Engine {
     }
 
     /// Publish an item on a route.
-    fn land(&mut self, id: u32, route: usize, item: Item) {
+    pub(super) fn land(&mut self, id: u32, route: usize, item: Item) {
         match item.value.encode(self.routes[route].codec, route) {
             Some(payload) => self.land_encoded(id, route, item, payload, false),
             None => self.fail(id, "a result does not fit the schema of its route".into()),
         }
     }
 
-    fn land_encoded(&mut self, id: u32, route: usize, item: Item, payload: Payload, last: bool) {
+    pub(super) fn land_encoded(
+        &mut self,
+        id: u32,
+        route: usize,
+        item: Item,
+        payload: Payload,
+        last: bool,
+    ) {
         self.land_result(id, route, item, payload, Timing { now: false, last });
     }
 
@@ -666,6 +664,7 @@ impl Engine {
         }
         // Continue at once, so that new deadlines are known when the caller reads its clock next.
         while self.next.is_none()
+            && self.unencoded.is_empty()
             && let Some(work) = self.stack.pop()
         {
             if let Some(step) = self.work(work) {

@@ -32,6 +32,7 @@ impl Engine {
         self.now = self.now.max(brief.ingest);
         let alone = last
             && self.stack.is_empty()
+            && self.unencoded.is_empty()
             && self.arrivals.is_empty()
             && self.failures.is_empty()
             && self.next.is_none();

@@ -452,7 +452,16 @@ impl Engine {
             .collect();
         for (side, route) in sides {
             let mine = items.iter().filter(|(of, _, _)| *of == side);
-            let mine = mine.map(|(_, row, item)| (*row, item.clone())).collect();
+            let mine: Vec<_> = mine.map(|(_, row, item)| (*row, item.clone())).collect();
+            let codec = self.routes[route].codec;
+            let fits = |(_, item): &(u32, Item)| item.value.encode(codec, route).is_some();
+            if !mine.iter().all(fits) {
+                // The caller encodes them when the run is over.
+                for (_, item) in mine {
+                    self.encode_later(at.0, route, item);
+                }
+                continue;
+            }
             let loads = vec![self.land_items(execution, at.0, route, mine)];
             self.land_loads(execution, route, loads);
         }
