@@ -160,6 +160,17 @@ async def test_an_event_whose_observer_raised_comes_again_in_the_next_run(
     assert again in [list(range(first, 10)) for first in (5, 6, 7)]
 
 
+async def test_an_event_whose_observer_returned_a_coroutine_comes_again_in_the_next_run(
+    mesh: LocalMesh, edge: Node
+) -> None:
+    await stored(edge, range(3))
+    async with mesh.node("reader") as reader:
+        reader.graph.observe(COUNTS, lambda event: asyncio.sleep(event.value))
+        reader.read(COUNTS, name="billing")
+        await eventually(lambda: "returned a coroutine" in problems(reader))
+    assert values(await read_all(mesh, name="billing")) == [0, 1, 2]
+
+
 async def test_later_events_are_delivered_after_an_observer_raised_and_a_new_bridge_repeats_them(
     mesh: LocalMesh, edge: Node
 ) -> None:

@@ -12,6 +12,7 @@ use pyo3::types::{PyBool, PyTuple};
 use crate::call::call;
 use crate::codec::encode;
 use crate::graph::GraphBase;
+use crate::observers::call_observer;
 use crate::route::RouteBase;
 use crate::values::{give, take};
 
@@ -276,7 +277,7 @@ impl Functions {
     fn end(&self, py: Python<'_>, graph: &GraphBase, value: &Value) -> PyResult<Outcome> {
         let value = &graph.given(py, value)?;
         if let Some(observer) = &self.observer {
-            call(py, observer, slice::from_ref(value))
+            call_observer(observer, value)
                 .inspect_err(|error| graph.observer_raised(&self.inputs, &self.name, error))?;
         }
         match &self.sink {

@@ -25,6 +25,7 @@ mod job_table;
 mod mailbox;
 mod many;
 mod nodes;
+mod observers;
 mod publish;
 mod queue;
 mod reading;
@@ -98,6 +99,8 @@ mod _native {
         check_stage, install_operator, keep_transcript, load_operator, operators, run_timers,
         save_operator, transcript,
     };
+    #[pymodule_export]
+    use crate::observers::refuse_coroutine;
     #[pymodule_export]
     use crate::queue::{Batch, Queue};
     #[pymodule_export]

@@ -20,6 +20,7 @@ use crate::codec::encode;
 use crate::envelope::{self, Given, is_empty};
 use crate::event::Event;
 use crate::graph::{GraphBase, State, me};
+use crate::observers::call_observer;
 use crate::route::RouteBase;
 use crate::spare::Taken;
 use crate::turn::Full;
@@ -253,7 +254,7 @@ impl GraphBase {
         let mut interrupted = None;
         for (edge, callback) in &*readers {
             if let Callback::Observe(callback) = &**callback
-                && let Err(failure) = call(py, callback, slice::from_ref(event.bind(py)))
+                && let Err(failure) = call_observer(callback, event.bind(py))
             {
                 self.note(py, *edge, Err(failure), &mut interrupted);
             }

@@ -3,7 +3,6 @@
 //! No Python code is called and no Python object is released while the engine's lock is held. The interpreter lock is
 //! never held while waiting.
 
-use std::slice;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -12,12 +11,12 @@ use meshfold_core::event::Event;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 
-use crate::call::call;
 use crate::callbacks::{Callback, outcome_of};
 use crate::errors::{error, raise};
 use crate::event::taint_names;
 use crate::graph::{FAILURES_MAX, GraphBase, State, locked, me};
 use crate::mailbox::{lane_of, no_credit, too_large};
+use crate::observers::call_observer;
 
 /// How long a thread waits for room before it checks for a deadlock. A reader may just be starting.
 pub(crate) const DEADLOCK_AFTER: Duration = Duration::from_secs(1);
@@ -259,8 +258,7 @@ impl GraphBase {
                             None => Py::new(py, crate::event::Event::new(event.clone(), route)),
                         };
                         let result = object.and_then(|object| {
-                            let arg = object.bind(py).as_any();
-                            let result = call(py, callback, slice::from_ref(arg)).map(|_| ());
+                            let result = call_observer(callback, object.bind(py));
                             last = Some((event, object));
                             result
                         });
