@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use meshfold_core::engine::Outcome;
+use meshfold_core::engine::{Outcome, SideItem};
 use meshfold_core::value::Value;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::gc::{PyTraverseError, PyVisit};
@@ -12,6 +12,7 @@ use pyo3::types::{PyBool, PyTuple};
 use crate::call::call;
 use crate::codec::encode;
 use crate::graph::GraphBase;
+use crate::observers::call_observer;
 use crate::route::RouteBase;
 use crate::values::{give, take};
 
@@ -196,6 +197,15 @@ impl GraphBase {
         let value = give(py, value, self)?;
         Ok(value.into_bound(py))
     }
+
+    /// Encode an item of a side output with the schema of its route. `Err` holds the exception.
+    pub(crate) fn encode_side(&self, py: Python<'_>, side: &SideItem) -> PyResult<Outcome> {
+        let Some(route) = self.route_at(py, side.route as u32) else {
+            return Ok(Outcome::Discard);
+        };
+        let payload = encode(route.get(), &self.given(py, &side.item.value)?)?;
+        Ok(Outcome::Value(Value::encoded(payload)))
+    }
 }
 
 impl Functions {
@@ -267,7 +277,7 @@ impl Functions {
     fn end(&self, py: Python<'_>, graph: &GraphBase, value: &Value) -> PyResult<Outcome> {
         let value = &graph.given(py, value)?;
         if let Some(observer) = &self.observer {
-            call(py, observer, slice::from_ref(value))
+            call_observer(observer, value)
                 .inspect_err(|error| graph.observer_raised(&self.inputs, &self.name, error))?;
         }
         match &self.sink {

@@ -3,21 +3,20 @@
 //! No Python code is called and no Python object is released while the engine's lock is held. The interpreter lock is
 //! never held while waiting.
 
-use std::slice;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
-use meshfold_core::engine::{Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, Step};
+use meshfold_core::engine::{Call, Engine, INPUT_EVENTS_MAX, Outcome, Refused, SideItem, Step};
 use meshfold_core::event::Event;
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 
-use crate::call::call;
 use crate::callbacks::{Callback, outcome_of};
 use crate::errors::{error, raise};
 use crate::event::taint_names;
 use crate::graph::{FAILURES_MAX, GraphBase, State, locked, me};
 use crate::mailbox::{lane_of, no_credit, too_large};
+use crate::observers::call_observer;
 
 /// How long a thread waits for room before it checks for a deadlock. A reader may just be starting.
 pub(crate) const DEADLOCK_AFTER: Duration = Duration::from_secs(1);
@@ -219,7 +218,7 @@ impl GraphBase {
                 Step::Observe(id, event) => (state.callback(*id), state.route_of(py, event)),
                 Step::Apply(call) => (state.callback(call.node), None),
                 Step::ApplyRun(call) => (state.callback(call.node), None),
-                Step::Failed(..) | Step::Tick(..) | Step::Idle => (None, None),
+                Step::Encode(_) | Step::Failed(..) | Step::Tick(..) | Step::Idle => (None, None),
             };
             drop(state);
             match step {
@@ -259,8 +258,7 @@ impl GraphBase {
                             None => Py::new(py, crate::event::Event::new(event.clone(), route)),
                         };
                         let result = object.and_then(|object| {
-                            let arg = object.bind(py).as_any();
-                            let result = call(py, callback, slice::from_ref(arg)).map(|_| ());
+                            let result = call_observer(callback, object.bind(py));
                             last = Some((event, object));
                             result
                         });
@@ -276,6 +274,7 @@ impl GraphBase {
                 Step::ApplyRun(call) => {
                     self.apply_run(py, callback.as_deref(), *call, &mut interrupted);
                 }
+                Step::Encode(side) => held = self.apply_side(py, *side, &mut interrupted),
                 Step::Failed(id, why) => {
                     self.keep_failure(py, id, &why);
                     self.note(py, id, self.tell_failure(py, id, &why), &mut interrupted);
@@ -330,6 +329,19 @@ impl GraphBase {
         drop(callback);
         let mut state = self.state();
         state.engine.resume(call, outcome);
+        self.keep_lock(state)
+    }
+
+    /// Encode an item of a side output for the engine. Returns the lock if the next step can continue with it.
+    fn apply_side(
+        &self,
+        py: Python<'_>,
+        side: SideItem,
+        interrupted: &mut Option<PyErr>,
+    ) -> Option<MutexGuard<'_, State>> {
+        let outcome = outcome_of(py, self.encode_side(py, &side), interrupted);
+        let mut state = self.state();
+        state.engine.resume_side(side, outcome);
         self.keep_lock(state)
     }
 
