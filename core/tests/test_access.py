@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import pickle
 from collections.abc import Callable
@@ -297,3 +298,12 @@ def test_m98_the_audit_of_a_route_is_shown_to_whoever_may_debug_it() -> None:
     view.publish(other, 1.0)
     found = [row for row in view.query("audit").rows if isinstance(row, AuditRow)]
     assert {row.route for row in found if row.action == "OWN" and row.seq} == {TEMPERATURE.text}
+
+
+async def test_an_async_observer_of_a_view_is_awaited() -> None:
+    graph, _, reader, view = made()
+    graph.access.grant(reader, TEMPERATURE, Action.META_READ | Action.PAYLOAD_OPEN)
+    seen: asyncio.Queue[Event[float]] = asyncio.Queue()
+    with view.observe(TEMPERATURE, seen.put, replay_latest=False):
+        graph.publish(TEMPERATURE, 2.0)
+        assert (await asyncio.wait_for(seen.get(), 60)).value == 2.0

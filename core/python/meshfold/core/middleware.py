@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from meshfold.core.errors import WiringError
+from meshfold.core.kernel.async_functions import refuse_async, refuse_coroutine
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 
@@ -79,8 +80,18 @@ class Layer:
         return go(value, dict(envelope))
 
     def observe(self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
-        """Observe a route like `Graph.observe`. Each event passes every hook before `fn` is called."""
-        go: Callable[[Event[Any]], Any] = fn
+        """Observe a route like `Graph.observe`. Each event passes every hook before `fn` is called.
+
+        :raises WiringError: if `fn` is async, because hooks cannot await it
+        """
+        refuse_async(fn, "middleware", "use a plain function, or give it to `graph.observe`")
+
+        def last(event: Event[T]) -> Any:
+            result = fn(event)
+            refuse_coroutine(result)
+            return result
+
+        go: Callable[[Event[Any]], Any] = last
         for hook in reversed(self.hooks):
             go = partial(_deliver, hook, go)
 

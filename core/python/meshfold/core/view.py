@@ -9,6 +9,7 @@ from meshfold._native import find_event, redact
 from meshfold.core.access.sight import PrincipalSight
 from meshfold.core.concurrency.iteration import Readable
 from meshfold.core.errors import PayloadGone
+from meshfold.core.kernel.async_functions import is_async, refuse_coroutine
 from meshfold.core.kernel.columns import Columns
 from meshfold.core.kernel.edge import Subscription
 from meshfold.core.kernel.kernel import SeqRange
@@ -124,17 +125,24 @@ class GraphView:
         self._access.note(self.principal, Action.META_READ, r.addr, True, "observes")
         held: list[Subscription] = []
 
-        def guarded(given: Any) -> None:
+        def call_if_allowed(given: Any) -> Any:
             if self._may(Action.META_READ, r):
                 several = isinstance(given, list)
                 shown: Any = [self._shown(event) for event in given] if several else self._shown(given)
-                fn(shown)
-                return
+                return fn(shown)
             self._access.note(self.principal, Action.META_READ, r.addr, False, "the grant ended")
             if held:
                 held[0].close()
+            return None
 
-        held.append(self._graph.observe(r, guarded, **options))
+        def guarded(given: Any) -> None:
+            refuse_coroutine(call_if_allowed(given))
+
+        async def guarded_async(given: Any) -> Any:
+            work = call_if_allowed(given)
+            return None if work is None else await work
+
+        held.append(self._graph.observe(r, guarded_async if is_async(fn) else guarded, **options))
         return held[0]
 
     def stream(self, r: Route[T], **options: Any) -> GuardedStream[T]:

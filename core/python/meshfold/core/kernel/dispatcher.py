@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshfold._native import this_thread, work_for
 from meshfold.core.errors import WiringError
+from meshfold.core.kernel.async_functions import refuse_coroutine
 from meshfold.core.kernel.columns import take_columns
 from meshfold.core.kernel.failures import failure_text, report_failure
 
@@ -65,7 +66,7 @@ class Dispatcher:
                 # Counted before the call, because the observer may change its list.
                 events = len(item) if several else 1
                 try:
-                    self._call(item)
+                    refuse_coroutine(self._call(item))
                 except Exception as error:  # noqa: BLE001 - a failing observer is isolated
                     note.error = failure_text(error)
                     note.failures += 1
@@ -112,7 +113,7 @@ def in_loop(graph: GraphBase, fn: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
     async def work(event: Any, thread: int) -> None:
         work_for(graph, thread)
-        await fn(event)
+        refuse_coroutine(await fn(event))
 
     def call(event: Any) -> None:
         working = work(event, this_thread())

@@ -10,7 +10,6 @@ fails does not stop the others; every edge accounts for every event.
 from __future__ import annotations
 
 import hashlib
-import inspect
 import os
 import time
 import weakref
@@ -36,6 +35,7 @@ from meshfold.core.concurrency.closing import Closing
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.errors import WouldBlock
 from meshfold.core.kernel.alarm import start_alarm
+from meshfold.core.kernel.async_functions import is_async
 from meshfold.core.kernel.columns import COLUMN_EVENTS_MAX, check_columnar
 from meshfold.core.kernel.dispatcher import Dispatcher, in_loop
 from meshfold.core.kernel.edge import EdgeNote, Subscription
@@ -200,7 +200,10 @@ class Kernel(GraphBase, Closing):
 
         By default `fn` is called while the event is published, in the thread of the publisher. With `capacity`, `batch` or
         `columns`, and for an `async def`, events wait in a queue, and `fn` is called in order on another thread or in the
-        running event loop.
+        running event loop. An object with an `async def __call__` and a `partial` of an `async def` count as one.
+
+        A plain function that returns a coroutine, such as `lambda event: save(event)`, does not: the coroutine never runs.
+        With a queue that counts as a failure. Without one, only Python warns of it.
 
         An `fn` that raises does not stop the publisher or other observers. Its error is counted in `failures()`. A named
         reader of the store saves no position behind that event, so its next run delivers it again.
@@ -223,7 +226,7 @@ class Kernel(GraphBase, Closing):
             an `async def` outside a running event loop
         """
         name = getattr(fn, "__qualname__", repr(fn))
-        if inspect.iscoroutinefunction(fn):
+        if is_async(fn):
             fn = in_loop(self, fn)
             capacity = capacity or (COLUMN_EVENTS_MAX if columns else QUEUE_EVENTS)
         if columns:

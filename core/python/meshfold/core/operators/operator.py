@@ -22,6 +22,7 @@ from meshfold._native import (
 )
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
+from meshfold.core.kernel.async_functions import refuse_async
 from meshfold.core.kernel.edge import Edge, EdgeNote, sum_counters
 from meshfold.core.operators.stage import Fold
 
@@ -66,8 +67,13 @@ class Installed(EdgeNote):
 def install(graph: GraphBase, installed: Installed) -> int:
     """Install an operator from its description and return its number.
 
-    :raises WiringError: if it would close a cycle, or a stage has invalid settings
+    :raises WiringError: if it would close a cycle, a stage has invalid settings, or a function is async
     """
+    for run in installed.functions:
+        for _, function in run:
+            refuse_async(function)
+    if installed.observer is not None:
+        refuse_async(installed.observer)
     spec, routes = installed.text, list(installed.routes)
     number = install_operator(graph, spec, routes, installed.functions, installed.observer)
     set_note(graph, number, installed)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from meshfold.core.errors import WiringError
+from meshfold.core.kernel.async_functions import refuse_async, refuse_coroutine
 from meshfold.core.model.route import Route, require_same_schema
 from meshfold.core.operators.engine_spec import (
     EngineSpec,
@@ -48,6 +49,8 @@ class Pipeline(Generic[T]):
     """A list of stages on a route, made by `Graph.pipe`. Nothing runs until `into`, `observe`, `stream` or `install` ends it.
 
     Immutable: each method returns a new pipeline, so one beginning can be used for several pipelines.
+
+    A pipeline awaits nothing, so it refuses an async function with `WiringError`. Give that to `Graph.observe`.
 
     >>> hot = graph.pipe(celsius).filter(lambda value: value > 90.0)
     >>> with hot.stream() as values:
@@ -187,15 +190,18 @@ class Pipeline(Generic[T]):
     def do_action(self, f: Callable[[T], Any]) -> Pipeline[T]:
         """Call `f` with each value and pass the value on unchanged. The return value of `f` is ignored.
 
-        If `f` raises, the value is discarded and the failure counted.
+        If `f` raises or returns a coroutine, the value is discarded and the failure counted.
 
         >>> operator = graph.pipe(celsius).do_action(print).into(mirror)
         >>> event = graph.publish(celsius, 21.5)
         21.5
         """
+        refuse_async(f)
 
         def act(item: T) -> T:
-            f(item)
+            result = f(item)
+            if result is not None:
+                refuse_coroutine(result)
             return item
 
         act.__qualname__ = getattr(f, "__qualname__", type(f).__name__)
@@ -720,7 +726,7 @@ class Pipeline(Generic[T]):
 
 
         :param name: the name in listings. None: made from the route
-        :raises WiringError: if a stage has invalid settings
+        :raises WiringError: if a stage has invalid settings, or `fn` is async
         """
         return self._install(name or f"{self._label} {self._source.text}", None, fn)
 

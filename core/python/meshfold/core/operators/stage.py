@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
 from meshfold.core.errors import WiringError
+from meshfold.core.kernel.async_functions import refuse_async
 from meshfold.core.operators.expressions import Aggregate, Expr
 
 if TYPE_CHECKING:
@@ -77,10 +78,11 @@ class Fold(Stateful):
 
     The state belongs to the operator that runs the function. A checkpoint restores it with the same types.
 
-    :raises WiringError: if the initial state cannot be copied
+    :raises WiringError: if the initial state cannot be copied, or `step` is async
     """
 
     def __init__(self, step: Callable[[Any, Any], Any], initial: Any, *, pair: bool) -> None:
+        refuse_async(step)
         self._step = step
         try:
             self._initial = copy.deepcopy(initial)

@@ -1,0 +1,46 @@
+"""Recognises async functions and their coroutines, so that none is called and then thrown away."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from types import CoroutineType
+from typing import Any, Final
+
+from meshfold.core.errors import WiringError
+
+__all__ = ("is_async", "refuse_async", "refuse_coroutine")
+
+_OBSERVE_A_ROUTE: Final = (
+    "use a plain function, or end the pipeline with `into(route)` and give the async one to `graph.observe`"
+)
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return whether a function is an `async def`, an object with an `async def __call__`, or a `partial` of these."""
+    while isinstance(function, partial):
+        function = function.func
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: str = _OBSERVE_A_ROUTE) -> None:
+    """Raise `WiringError` if a function is async.
+
+    :param user: what would call the function, for the error message
+    """
+    if is_async(function):
+        name = getattr(function, "__qualname__", type(function).__name__)
+        raise WiringError(f"{name} is async, and {user} cannot await it", fix=fix, item=name)
+
+
+def refuse_coroutine(result: object) -> None:
+    """Raise `WiringError` if the result of an observer is a coroutine, and close that. Tasks and futures run by themselves."""
+    if isinstance(result, CoroutineType):
+        name = result.__qualname__
+        result.close()
+        raise WiringError(
+            f"a function returned the coroutine {name}, which never ran",
+            fix="give `graph.observe` an `async def` that awaits it",
+            item=name,
+        )
