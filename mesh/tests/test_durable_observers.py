@@ -11,7 +11,7 @@ import pytest
 from meshfold.core import Event, Schema, route, value
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.durable import history, outgoing
+from meshfold.mesh.durable import committer, history, outgoing, stalls
 from meshfold.mesh.local import LocalMesh
 from storing import COUNTS, collect, eventually, read_all, store, values
 from waiting import WAIT_S
@@ -83,7 +83,7 @@ async def test_queues_with_default_options_get_all_of_a_backlog(
 async def test_a_reader_waits_for_a_full_stream_and_says_so(
     mesh: LocalMesh, edge: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "STALLED_S", 0.2)
+    monkeypatch.setattr(stalls, "STALLED_S", 0.2)
     for first in (0, 10, 20):
         await stored(edge, range(first, first + 10))
     async with mesh.node("reader") as reader, asyncio.timeout(WAIT_S):
@@ -228,7 +228,7 @@ async def test_a_total_counts_each_event_once_although_an_observer_raised(
 async def test_the_position_waits_until_an_async_observer_has_returned(
     mesh: LocalMesh, edge: Node, contract: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "STALLED_S", 0.3)
+    monkeypatch.setattr(stalls, "STALLED_S", 0.3)
     database = asyncio.Event()
 
     async def insert(_: Event[int]) -> None:
@@ -365,3 +365,137 @@ async def test_a_bridge_that_opens_again_repeats_nothing_while_another_reader_ho
         await store(edge, shared, range(3, 6))
         await eventually(lambda: 5 in seen)
         assert seen == list(range(6))
+
+
+class Timed:
+    """Holds the values of `COUNTS` in an operator until `fire` makes it emit outside of any delivery, as a timer does."""
+
+    def __init__(self, node: Node, observer: Callable[[Event[int]], object]) -> None:
+        self._node = node
+        node.graph.pipe(COUNTS).sample(trigger=LIVE).into(DERIVED)
+        node.graph.observe(DERIVED, observer)
+        self.bridge = node.read(COUNTS, contract="effectively_once", name="billing")
+
+    def fire(self) -> None:
+        self._node.graph.publish(LIVE, 0)
+
+
+async def results_of_the_next_run(mesh: LocalMesh) -> list[int]:
+    async with mesh.node("reader") as reader:
+        results: list[Event[int]] = []
+        timed = Timed(reader, results.append)
+        await timed.bridge.ready(WAIT_S)
+        await eventually(lambda: timed.bridge.counters["caught_up"])
+        timed.fire()
+    return values(results)
+
+
+@pytest.mark.parametrize("how", ["plain", "async"])
+async def test_a_result_of_a_timer_comes_again_if_its_observer_raised(
+    mesh: LocalMesh, edge: Node, how: str
+) -> None:
+    def insert(_: Event[int]) -> None:
+        raise ConnectionError("the database is down")
+
+    async def insert_async(event: Event[int]) -> None:
+        insert(event)
+
+    def start(node: Node, observer: Callable[[Event[int]], object]) -> None:
+        node.graph.pipe(COUNTS).debounce(0.2).into(DERIVED)
+        node.graph.observe(DERIVED, observer)
+        node.read(COUNTS, contract="effectively_once", name="billing")
+
+    await stored(edge, range(7, 8))
+    async with mesh.node("reader") as reader:
+        start(reader, insert if how == "plain" else insert_async)
+        await eventually(lambda: "ConnectionError: the database is down" in problems(reader))
+        assert "effectively_once has stopped" in problems(reader)
+    async with mesh.node("reader") as reader:
+        results: list[Event[int]] = []
+        start(reader, results.append)
+        await eventually(lambda: values(results) == [7])
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+async def test_no_cut_passes_a_later_result_until_its_observer_has_returned(
+    mesh: LocalMesh, edge: Node, monkeypatch: pytest.MonkeyPatch, finishes: bool
+) -> None:
+    monkeypatch.setattr(stalls, "STALLED_S", 0.1)
+    monkeypatch.setattr(committer, "LOOK_S", 0.05)
+    monkeypatch.setattr(committer, "CLOSE_S", WAIT_S if finishes else 0.01)
+    database = asyncio.Event()
+
+    async def insert(_: Event[int]) -> None:
+        await database.wait()
+
+    async with mesh.node("reader") as reader:
+        timed = Timed(reader, insert)
+        shared = await stored(edge, range(7, 8))
+        await shared.reached("stored", WAIT_S)
+        timed.fire()
+        await eventually(lambda: "insert has not returned" in problems(reader))
+        await timed.bridge.close()
+        if finishes:
+            database.set()
+    database.set()
+    assert await results_of_the_next_run(mesh) == ([] if finishes else [7])
+
+
+async def test_no_cut_passes_a_result_that_failed_after_its_reader_was_closed(
+    mesh: LocalMesh, edge: Node
+) -> None:
+    async def insert(_: Event[int]) -> None:
+        raise ConnectionError
+
+    other = route("edge", "line", "other", schema=Schema.int())
+    await edge.share(other, contract="at_least_once").ready(WAIT_S)
+    async with mesh.node("reader") as reader:
+        timed = Timed(reader, insert)
+        await reader.read(other, contract="effectively_once", name="other").ready(WAIT_S)
+        shared = await stored(edge, range(7, 8))
+        await shared.reached("stored", WAIT_S)
+        await timed.bridge.close()
+        timed.fire()
+        edge.graph.publish(other, 0)
+        await eventually(lambda: "ConnectionError" in problems(reader))
+    assert await results_of_the_next_run(mesh) == [7]
+
+
+async def test_cuts_go_on_although_the_queue_of_an_observer_is_never_empty(
+    mesh: LocalMesh, edge: Node
+) -> None:
+    echo = route("reader", "line", "echo", schema=Schema.int())
+    feeding = True
+    async with mesh.node("reader") as reader:
+        graph = reader.graph
+
+        async def feed_itself(event: Event[int]) -> None:
+            await asyncio.sleep(0.005)
+            if feeding and event.value < 0:
+                graph.publish(LIVE, -1)
+
+        output = reader.share(DERIVED, contract="effectively_once")
+        graph.pipe(COUNTS).scan(lambda total, number: total + number, 0).into(DERIVED)
+        graph.pipe(COUNTS).into(echo)
+        graph.pipe(LIVE).into(echo)
+        graph.observe(echo, feed_itself)
+        graph.publish(LIVE, -1)
+        reader.read(COUNTS, contract="effectively_once", name="totals")
+        for number in (1, 2, 3):
+            shared = await stored(edge, range(number, number + 1))
+            await shared.reached("stored", WAIT_S)
+        await output.reached("durable", WAIT_S)
+        feeding = False
+    assert values(await read_all(mesh, DERIVED, "audit")) == [1, 3, 6]
+
+
+async def test_the_problem_of_an_at_least_once_reader_does_not_promise_the_results_of_a_join(
+    mesh: LocalMesh, edge: Node
+) -> None:
+    async with mesh.node("reader") as reader:
+        reader.graph.pipe(COUNTS).join_latest(LIVE).observe(lambda _: 1 / 0)
+        reader.graph.publish(LIVE, 0)
+        reader.read(COUNTS, name="billing")
+        await stored(edge, range(1))
+        await eventually(lambda: "ZeroDivisionError" in problems(reader))
+        assert "joins and windows, come again only with effectively_once" in problems(reader)

@@ -1,16 +1,19 @@
 """`Committer`: writes what all durable bridges of a node have for the disk, in one transaction at a time.
 
 For `effectively_once` a transaction has a cut of the graph: the positions of the readers, the state of the operators, and all output
-up to there. A position can be in the middle of a batch.
+up to there. A position can be in the middle of a batch. A cut is written when the observers have returned for all results before it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, Protocol
+import contextlib
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.durable.cut_observers import CutObservers
+from meshfold.mesh.durable.downstream import poll_until
 from meshfold.mesh.durable.local_store import LocalStore
 from meshfold.mesh.durable.operator_states import OperatorStates
 from meshfold.mesh.durable.outbox import Outbox
@@ -24,6 +27,10 @@ __all__ = ("Committer", "Input", "Output")
 
 #: Seconds before the next attempt, while keys are missing, an outbox is full or the disk fails.
 RETRY_S: Final = 0.2
+#: Seconds between two looks at the observers, to report those that fail or hang between cuts.
+LOOK_S: Final = 1.0
+#: Seconds that the last cut waits for its observers when the node closes.
+CLOSE_S: Final = 1.0
 #: Events that readers deliver between two cuts.
 UNCOMMITTED_EVENTS_MAX: Final = 32_768
 STATE_KEY: Final = "operators"
@@ -69,6 +76,15 @@ class Input(Protocol):
         ...
 
 
+class _Cut(NamedTuple):
+    """A cut that is not written yet, with the inputs whose positions it has and the events that they delivered for it."""
+
+    notes: dict[str, bytes]
+    rows: dict[Output, list[Row]]
+    inputs: list[Input]
+    events: int
+
+
 class Committer:
     """The transactions of one node. Events that arrive during one fsync share the next."""
 
@@ -77,6 +93,10 @@ class Committer:
         self.store = store
         self.outputs: list[Output] = []
         self.inputs: list[Input] = []
+        self.observers = CutObservers(runtime)
+        #: The cut that waits for its observers. It is kept, because at the moment of a new one they might be busy again.
+        self._waiting_cut: _Cut | None = None
+        self._cut_waits = asyncio.Event()
         self._wake = asyncio.Event()
         self._committing = asyncio.Lock()
         self._states = OperatorStates(runtime.graph)
@@ -91,6 +111,7 @@ class Committer:
         #: why the last transaction failed
         self.error: MeshfoldError | None = None
         self._job: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
@@ -133,6 +154,7 @@ class Committer:
             if not self._restored and (saved := await self.store.note(STATE_KEY)) is not None:
                 self._dropped(self._states.load(saved), "install operators before reading their input")
             self._restored = True
+            self._watching = self._watching or self._runtime.loop.create_task(self._watch())
             self._states.dump()
 
     async def attach(self, network: str, note: Note, *, restore: bool) -> None:
@@ -163,11 +185,31 @@ class Committer:
             if self.error is not None:
                 await asyncio.sleep(RETRY_S)
 
+    async def _watch(self) -> None:
+        """Commit when the observers of a waiting cut have returned. Report those that fail or hang, also between cuts."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await self._cut_waits.wait()
+                    await poll_until(self.observers.have_finished)
+                    self._cut_waits.clear()
+                    self.wake()
+            # A reader reports by itself what holds up its deliveries.
+            if self._inputs_allow_cut():
+                if self._waiting_cut is None and self.observers.have_finished():
+                    self.observers.mark()
+                self.observers.report()
+
     async def commit(self) -> bool:
         """Write one transaction. Return False if something has to wait."""
         async with self._committing:
             try:
-                complete, self.error = await self._commit(), None
+                earlier_cut = self._waiting_cut
+                complete = await self._commit()
+                if earlier_cut is not None and self._waiting_cut is None:
+                    # That cut lacks what has happened while it waited.
+                    complete = await self._commit()
+                self.error = None
                 self._runtime.problems.clear(PROBLEM)
             except MeshfoldError as error:
                 complete, self.error = False, error
@@ -180,29 +222,62 @@ class Committer:
                 output.outbox.notify()
             return complete
 
-    async def _commit(self) -> bool:
-        cut, inputs, events = (
-            not self._torn and not any(one.busy for one in self.inputs),
-            list(self.inputs),
-            self._uncommitted,
-        )
+    def _inputs_allow_cut(self) -> bool:
+        return not self._torn and not any(reader.busy for reader in self.inputs)
+
+    def _take_cut(self) -> _Cut | None:
+        """Return a cut as of now, with its rows staged. Return None if an output cannot stage them."""
+        outputs = [output for output in self.outputs if output.in_cut]
+        events = self._uncommitted
         notes: dict[str, bytes] = {}
         due: dict[Output, int] = {}
-        if cut and self._restored and (events or any(one.in_cut for one in self.outputs)):
+
+        def at_the_cut() -> None:
             # What other threads emit after this moment belongs to the next cut.
-            notes[STATE_KEY] = self._states.dump(
-                lambda: due.update((one, one.pending) for one in self.outputs)
-            )
+            due.update((output, output.pending) for output in outputs)
+            self.observers.mark()
+
+        if self._restored and (events or outputs):
+            notes[STATE_KEY] = self._states.dump(at_the_cut)
             notes |= self._last_notes
-            for one in inputs:
-                notes |= one.notes()
-        waiting = [one for one in self.outputs if not one.stage(due.get(one, one.pending))]
-        cut = cut and not any(one.in_cut for one in waiting)
-        taken = {one: list(one.staged) for one in self.outputs if one.staged and (cut or not one.in_cut)}
-        if not cut:
+            for reader in self.inputs:
+                notes |= reader.notes()
+        waiting = [output for output in outputs if not output.stage(due.get(output, output.pending))]
+        if waiting:
+            return None
+        rows = {output: list(output.staged) for output in outputs if output.staged}
+        return _Cut(notes if events or rows else {}, rows, list(self.inputs), events)
+
+    def _next_cut(self) -> _Cut | None:
+        """Stage the outputs of cuts. Return the cut that can be written now, if there is one."""
+        allowed = self._inputs_allow_cut() and self.observers.failure() is None
+        cut = self._waiting_cut
+        if allowed and cut is None:
+            cut = self._take_cut()
+        else:
+            for output in self.outputs:
+                if output.in_cut:
+                    output.stage(output.pending)
+        if not allowed or cut is None:
+            return None
+        if cut.notes and not self.observers.have_finished():
+            self._waiting_cut = cut
+            self._cut_waits.set()
+            return None
+        self._waiting_cut = None
+        return cut
+
+    async def _commit(self) -> bool:
+        cut = self._next_cut()
+        others = [output for output in self.outputs if not output.in_cut]
+        waiting = [output for output in others if not output.stage(output.pending)]
+        taken = {output: list(output.staged) for output in others if output.staged}
+        notes: dict[str, bytes] = {}
+        if cut is None:
             self.may_read.clear()
-        if not cut or not (events or any(one.in_cut for one in taken)):
-            notes = {}
+        else:
+            taken |= cut.rows
+            notes = cut.notes
         if taken or notes:
             written = self.store.write([row for rows in taken.values() for row in rows], notes)
             # A backlog is sealed while the disk works.
@@ -213,19 +288,29 @@ class Committer:
         for output, rows in taken.items():
             del output.staged[: len(rows)]
             output.outbox.written = rows[-1].number
-        if notes:
-            self._last_notes = {
-                key: value for key, value in self._last_notes.items() if notes.get(key) != value
-            }
-            for one in inputs:
-                one.committed(notes)
-        if cut:
-            self._uncommitted -= events
-            self.may_read.set()
-        return cut and not waiting
+        if cut is None:
+            return False
+        self._last_notes = {key: value for key, value in self._last_notes.items() if notes.get(key) != value}
+        for reader in cut.inputs:
+            reader.committed(notes)
+        self._uncommitted -= cut.events
+        self.may_read.set()
+        return not waiting
+
+    async def _commit_waiting_cut(self) -> None:
+        """Give the observers of a waiting cut `CLOSE_S` to return, and write it if they do."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await poll_until(lambda: self.observers.have_finished() or self.observers.failure())
+        await self.commit()
 
     async def close(self) -> None:
         """Stop, and close the file."""
+        if self._waiting_cut is not None and not self._torn:
+            await self._commit_waiting_cut()
+        # In this order, because the first can start the second.
+        if self._watching is not None:
+            await end_jobs((self._watching,))
         if self._job is not None:
             await end_jobs((self._job,))
         await self.store.close()

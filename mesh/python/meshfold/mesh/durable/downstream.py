@@ -84,14 +84,7 @@ class Downstream:
 
         :param keep: whether queues with the default overflow rule keep all these events and their results
         """
-        queues = list(self._queues())
-        for queue in queues:
-            self._earlier_failures.setdefault(queue, queue.failures)
-        self._can_keep = [queue for queue in queues if queue.overflow is None]
-        delivery = _Delivery(queues, self._can_keep if keep else [], raised_count(self._graph))
-        self._delivery = delivery
-        for queue in delivery.keeping:
-            queue.keep_arrivals(True)
+        self._begin_delivery(raised_count(self._graph), keep=keep)
         try:
             yield
         finally:
@@ -99,6 +92,22 @@ class Downstream:
             self._turn = running_turn(self._graph)
             self.is_processed()
         await poll_until(self.is_processed)
+
+    def include_all_events(self) -> None:
+        """Count all events behind the route since the last call as delivered, whatever caused them. Not with `delivering`."""
+        # Read first, so that no exception falls between two deliveries.
+        raised_before = raised_count(self._graph)
+        self._end_delivery()
+        self._begin_delivery(raised_before, keep=False)
+
+    def _begin_delivery(self, raised_before: int, *, keep: bool) -> None:
+        queues = list(self._queues())
+        for queue in queues:
+            self._earlier_failures.setdefault(queue, queue.failures)
+        self._can_keep = [queue for queue in queues if queue.overflow is None]
+        self._delivery = _Delivery(queues, self._can_keep if keep else [], raised_before)
+        for queue in self._delivery.keeping:
+            queue.keep_arrivals(True)
 
     def is_processed(self) -> bool:
         """Return whether the graph has processed the last delivery, and end that if so. Not inside the block of `delivering`."""

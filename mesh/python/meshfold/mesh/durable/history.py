@@ -10,10 +10,9 @@ from typing import Any, Final, NamedTuple
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
-from meshfold.core.kernel.queue_note import QueueNote
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.durable.committer import Committer
-from meshfold.mesh.durable.downstream import Marks, finished_events, poll_until
+from meshfold.mesh.durable.downstream import Marks, poll_until
 from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.durable.follower import Follower, StoredBatch
 from meshfold.mesh.durable.incoming import DurableRead
@@ -21,14 +20,13 @@ from meshfold.mesh.durable.messages import Anchor
 from meshfold.mesh.durable.options import ReadOptions
 from meshfold.mesh.durable.position import Position
 from meshfold.mesh.durable.source import Source
+from meshfold.mesh.durable.stalls import Stalls
 from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("HistoryRead",)
 
 #: Seconds between two saved positions, and between two acknowledgements to producers.
 SAVE_S: Final = 0.1
-#: Seconds that a queue may hold the reader up without finishing an event, before that is a problem.
-STALLED_S: Final = 5.0
 #: Seconds that a closing reader waits for its observers.
 CLOSE_S: Final = 1.0
 #: An acknowledgement is tried so often, with this pause in seconds.
@@ -71,8 +69,7 @@ class HistoryRead(DurableRead):
         self._moved = asyncio.Event()
         self._saved = b""
         self._was_saved = asyncio.Event()
-        #: for each queue that holds this reader up, its finished events, and since when there are so many, in ms
-        self._progress: dict[QueueNote, tuple[int, int]] = {}
+        self._stalls = Stalls()
         self._held_up = f"observers of {options.key_of(route.address)}"
 
     @property
@@ -81,6 +78,9 @@ class HistoryRead(DurableRead):
         return self._ahead or not self._downstream.has_finished()
 
     async def _resume(self) -> Follower:
+        if self._in_cut:
+            # Before any reader restores the operators, whose timers may be due.
+            self._committer.observers.add(self.route)
         position = Position(since_ns=self.options.since_ns)
         if self.options.name is not None:
             # The operators have had the events up to the position of a closed bridge, also if no cut has saved it yet.
@@ -265,48 +265,27 @@ class HistoryRead(DurableRead):
         unfinished = self._downstream.unfinished() if named else []
         if self._in_cut and not unfinished and not self._committer.may_read.is_set():
             self._committer.wake()
-        stalled = self._stalled([*self._downstream.full(), *unfinished])
+        holding = [*self._downstream.full(), *unfinished]
+        stalled = self._stalls.look(holding, self._runtime.clock.mono_ms())
         if stalled is None:
             self._runtime.problems.clear(self._held_up)
         else:
-            self._runtime.problems.report(self._held_up, self._stalled_text(stalled))
-        return not self._progress
-
-    def _stalled(self, queues: list[QueueNote]) -> QueueNote | None:
-        """Note the progress of the queues that hold this reader up. Return one that has made none for `STALLED_S`."""
-        now_ms = self._runtime.clock.mono_ms()
-        before = self._progress
-        self._progress = {}
-        stalled = None
-        for queue in queues:
-            finished = finished_events(queue)
-            finished_before, since_ms = before.get(queue, (finished, now_ms))
-            if finished != finished_before:
-                since_ms = now_ms
-            self._progress[queue] = (finished, since_ms)
-            if now_ms - since_ms >= STALLED_S * 1000:
-                stalled = queue
-        return stalled
+            what = f"the reader of {self.route.text} waits, because {stalled}"
+            self._runtime.problems.report(self._held_up, what)
+        return not holding
 
     def _failure_text(self, failure: str) -> str:
-        effect = (
-            "effectively_once has stopped on this node"
-            if self._in_cut
-            else "later events are still delivered"
-        )
-        return (
-            f"the reader {self.options.name} of {self.route.text} no longer saves its position, because {failure};"
-            f" {effect}: mend the cause and restart the node, which delivers the unfinished events again"
-        )
-
-    def _stalled_text(self, queue: QueueNote) -> str:
-        if queue.kind == "observer":
-            what = (
-                f"the observer {queue.name} has not returned for {STALLED_S:g} s: find out what it waits for"
+        cause = f"the reader {self.options.name} of {self.route.text} no longer saves its position, because {failure}"
+        if self._in_cut:
+            return (
+                f"{cause}; effectively_once has stopped on this node:"
+                " mend the cause and restart the node, which continues from the last transaction"
             )
-        else:
-            what = f"nothing was taken from {queue.name} for {STALLED_S:g} s: read that stream"
-        return f"the reader of {self.route.text} waits, because {what}"
+        return (
+            f"{cause}; later events are still delivered: mend the cause and restart the node, which delivers the"
+            " unfinished events of this route again. Results that also need other events, such as those of joins and"
+            " windows, come again only with effectively_once"
+        )
 
     async def _save(self, notes: dict[str, bytes]) -> bool:
         try:
