@@ -42,13 +42,6 @@ USES: dict[str, Callable[[Pipeline[int], Any], object]] = {
 }
 
 
-async def first_failure(graph: Graph) -> str:
-    async with asyncio.timeout(WAIT_S):
-        while not graph.failures()[0]:  # noqa: ASYNC110 - another thread counts it
-            await asyncio.sleep(0.001)
-    return graph.failures()[1][0][1]
-
-
 @pytest.mark.parametrize("form", FORMS)
 async def test_an_async_observer_is_awaited_in_any_form(form: str) -> None:
     table = Table()
@@ -90,6 +83,8 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
         "middleware": lambda graph: Layer(graph, Middleware()).observe(AMOUNTS, forgets),
     }
     with Graph() as graph:
+        failures = graph.stream(graph.flow.failures_route())
         attach[how](graph)
         graph.publish(AMOUNTS, 7)
-        assert "returned the coroutine Table.__call__" in await first_failure(graph)
+        failure = await asyncio.wait_for(anext(failures), WAIT_S)
+        assert "returned the coroutine Table.__call__" in failure.value.error

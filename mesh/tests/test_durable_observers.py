@@ -358,9 +358,8 @@ async def test_a_bridge_that_opens_again_repeats_nothing_while_another_reader_ho
         await store(edge, shared, range(3))
         await eventually(lambda: len(seen) == 3)
         await bridge.close()
-        bridge = reader.read(COUNTS, contract="effectively_once", name="billing")
-        committer = reader.session.durable.committer
-        await eventually(lambda: bridge in committer.inputs)
+        reader.read(COUNTS, contract="effectively_once", name="billing")
+        await eventually(lambda: len(reader.session.durable.committer.inputs) == 2)
         may_return.set()
         await store(edge, shared, range(3, 6))
         await eventually(lambda: 5 in seen)
@@ -470,7 +469,6 @@ async def test_cuts_go_on_although_the_queue_of_an_observer_is_never_empty(
         graph = reader.graph
 
         async def feed_itself(event: Event[int]) -> None:
-            await asyncio.sleep(0.005)
             if feeding and event.value < 0:
                 graph.publish(LIVE, -1)
 
