@@ -65,7 +65,9 @@ def test_middleware_refuses_an_async_observer() -> None:
         Layer(graph, Middleware()).observe(AMOUNTS, Table())
 
 
-@pytest.mark.parametrize("how", ["queued", "batch", "async", "do_action", "middleware"])
+@pytest.mark.parametrize(
+    "how", ["direct", "derived", "pipeline", "queued", "batch", "async", "do_action", "middleware"]
+)
 async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
     table = Table()
 
@@ -76,6 +78,9 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
         return table(item)
 
     attach: dict[str, Callable[[Graph], object]] = {
+        "direct": lambda graph: graph.observe(AMOUNTS, forgets),
+        "derived": lambda graph: (graph.pipe(AMOUNTS).into(APPROVED), graph.observe(APPROVED, forgets)),
+        "pipeline": lambda graph: graph.pipe(AMOUNTS).observe(forgets),
         "queued": lambda graph: graph.observe(AMOUNTS, forgets, capacity=4),
         "batch": lambda graph: graph.observe(AMOUNTS, forgets, batch=True),
         "async": lambda graph: graph.observe(AMOUNTS, forgets_too),
@@ -87,4 +92,4 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
         attach[how](graph)
         graph.publish(AMOUNTS, 7)
         failure = await asyncio.wait_for(anext(failures), WAIT_S)
-        assert "returned the coroutine Table.__call__" in failure.value.error
+        assert "returned a coroutine" in failure.value.error

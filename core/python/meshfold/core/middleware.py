@@ -11,8 +11,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
+from meshfold._native import refuse_coroutine
 from meshfold.core.errors import WiringError
-from meshfold.core.kernel.async_functions import refuse_async, refuse_coroutine
+from meshfold.core.kernel.async_functions import refuse_async
 from meshfold.core.model.event import Event
 from meshfold.core.model.route import Route
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
 
-from meshfold._native import find_event, redact
+from meshfold._native import find_event, redact, refuse_coroutine
 from meshfold.core.access.sight import PrincipalSight
 from meshfold.core.concurrency.iteration import Readable
 from meshfold.core.errors import PayloadGone
-from meshfold.core.kernel.async_functions import is_async, refuse_coroutine
+from meshfold.core.kernel.async_functions import is_async
 from meshfold.core.kernel.columns import Columns
 from meshfold.core.kernel.edge import Subscription
 from meshfold.core.kernel.kernel import SeqRange

@@ -1,16 +1,15 @@
-"""Recognises async functions and their coroutines, so that none is called and then thrown away."""
+"""Recognises async functions, so that none is called and then thrown away."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
 from functools import partial
-from types import CoroutineType
 from typing import Any, Final
 
 from meshfold.core.errors import WiringError
 
-__all__ = ("is_async", "refuse_async", "refuse_coroutine")
+__all__ = ("is_async", "refuse_async")
 
 _OBSERVE_A_ROUTE: Final = (
     "use a plain function, or end the pipeline with `into(route)` and give the async one to `graph.observe`"
@@ -32,15 +31,3 @@ def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: st
     if is_async(function):
         name = getattr(function, "__qualname__", type(function).__name__)
         raise WiringError(f"{name} is async, and {user} cannot await it", fix=fix, item=name)
-
-
-def refuse_coroutine(result: object) -> None:
-    """Raise `WiringError` if the result of an observer is a coroutine, and close that. Tasks and futures run by themselves."""
-    if isinstance(result, CoroutineType):
-        name = result.__qualname__
-        result.close()
-        raise WiringError(
-            f"a function returned the coroutine {name}, which never ran",
-            fix="give `graph.observe` an `async def` that awaits it",
-            item=name,
-        )

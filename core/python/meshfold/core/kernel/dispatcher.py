@@ -8,9 +8,8 @@ from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from meshfold._native import this_thread, work_for
+from meshfold._native import refuse_coroutine, this_thread, work_for
 from meshfold.core.errors import WiringError
-from meshfold.core.kernel.async_functions import refuse_coroutine
 from meshfold.core.kernel.columns import take_columns
 from meshfold.core.kernel.failures import failure_text, report_failure
 

@@ -203,7 +203,7 @@ class Kernel(GraphBase, Closing):
         running event loop. An object with an `async def __call__` and a `partial` of an `async def` count as one.
 
         A plain function that returns a coroutine, such as `lambda event: save(event)`, does not: the coroutine never runs.
-        With a queue that counts as a failure. Without one, only Python warns of it.
+        That counts as a failure.
 
         An `fn` that raises does not stop the publisher or other observers. Its error is counted in `failures()`. A named
         reader of the store saves no position behind that event, so its next run delivers it again.
