@@ -155,6 +155,24 @@ async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_gran
             await guest.share(LEVEL).ready(WAIT_S)
 
 
+async def test_keys_end_before_logins_and_are_rotated_once(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.voter.grant_expiry.LOGIN_DELAY_MS", 1000 * LATER_S)
+    async with mesh.node("hub") as hub:
+        folder = await joined(mesh, tmp_path / "guest")
+        async with mesh.node("operator") as operator:
+            grant = await issue(mesh, operator, folder.keys.node_pub, BELOW_EDGE)
+        async with guest_of(folder):
+            stolen = login_of(folder)
+        set_clock(hub, LATER_S)
+        await until(lambda: rotations(hub))
+        assert not await refused(client_of(mesh, folder, stolen))
+        set_clock(hub, 2 * LATER_S)
+        await cut_off(hub, grant, client_of(mesh, folder, stolen))
+        assert rotations(hub) == [(EDGE, 1)]
+
+
 async def test_a_holder_goes_on_with_its_other_grants_and_forgets_the_expired_one(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,6 +34,9 @@ ENDED: Final = "grant-ended/"
 #: A grant is ended so long after its time. It is accepted for `SKEW_MS` more, and its last key packet may have an epoch that was
 #: announced and begins within two seconds.
 DELAY_MS: Final = SKEW_MS + 2_000
+#: Its logins are ended so long after its time. By then they open nothing, and a busy holder has had time to fetch a login for its
+#: other grants, with which it connects again at once.
+LOGIN_DELAY_MS: Final = 15_000
 #: Grants that are ended in one round. The keys that it rotates are newer than the other expired grants, too.
 ROUND_MAX: Final = 256
 
@@ -75,6 +78,8 @@ class GrantExpiry:
         self._ending = asyncio.Lock()
         #: when each grant of the log expires, by its hash in hex, so that it is parsed only once
         self._expires_ms: dict[str, int] = {}
+        #: the grants whose keys were ended, and whose logins are not yet
+        self._keyless: set[str] = set()
 
     async def end_expired(self) -> None:
         """End the grants that have expired, if this voter leads. Call it regularly. Raises as `PolicyStore.change`."""
@@ -92,14 +97,26 @@ class GrantExpiry:
                 await self._log.delete(ENDED + name)
             logged = self._log.state.values
             names = [name for name in self._expired(now_ms)[:ROUND_MAX] if GRANTS + name in logged]
-            losses = self._losses([logged_grant(logged[GRANTS + name].value) for name in names], now_ms)
-            if losses:
-                async with self._store.choosing_rotations:
-                    await self._rotate_keys(losses)
-                await self._end_logins(losses)
-                self._check_consumers()
-            for name in names:
-                await self._log.put(ENDED + name, b"")
+            grants = [logged_grant(logged[GRANTS + name].value) for name in names]
+            losses = self._losses(grants, now_ms)
+            await self._end_keys([loss for loss in losses if loss.grant.hash.hex() not in self._keyless])
+            due = [loss for loss in losses if loss.grant.not_after_ms + LOGIN_DELAY_MS <= now_ms]
+            await self._end_logins(due)
+            waiting = {loss.grant.hash for loss in losses} - {loss.grant.hash for loss in due}
+            for name, grant in zip(names, grants, strict=True):
+                if grant.hash in waiting:
+                    self._keyless.add(name)
+                else:
+                    await self._log.put(ENDED + name, b"")
+                    self._keyless.discard(name)
+
+    async def _end_keys(self, losses: Sequence[_Loss]) -> None:
+        """Rotate keys, delete consumers, and have the holders fetch a login for the grants that they still have."""
+        if losses:
+            async with self._store.choosing_rotations:
+                await self._rotate_keys(losses)
+            self._check_consumers()
+            await asyncio.gather(*map(self._notify, {loss.grant.tag for loss in losses}))
 
     def _read_ends(self) -> None:
         known = self._expires_ms
@@ -108,14 +125,22 @@ class GrantExpiry:
             if key.startswith(GRANTS):
                 name = key.removeprefix(GRANTS)
                 self._expires_ms[name] = known.get(name) or logged_grant(saved.value).not_after_ms
+        # Another leader has finished these, or the clock was set back.
+        now_ms = self._runtime.clock.now_ms()
+        self._keyless = {
+            name
+            for name in self._keyless & self._expires_ms.keys()
+            if self._expires_ms[name] < now_ms and ENDED + name not in self._log.state.values
+        }
 
     def _expired(self, now_ms: int) -> list[str]:
-        """The grants that have to be ended."""
+        """The grants whose keys or logins have to be ended."""
         logged = self._log.state.values
         return [
             name
             for name, expires_ms in self._expires_ms.items()
-            if expires_ms + DELAY_MS <= now_ms and ENDED + name not in logged
+            if expires_ms + (LOGIN_DELAY_MS if name in self._keyless else DELAY_MS) <= now_ms
+            and ENDED + name not in logged
         ]
 
     def _ended_early(self, now_ms: int) -> list[str]:
@@ -196,4 +221,3 @@ class GrantExpiry:
                 until_s[loss.holder] = max(until_s.get(loss.holder, 0), last_login_s)
         if until_s:
             await self._logins.end_logins(until_s)
-        await asyncio.gather(*map(self._notify, {loss.grant.tag for loss in losses}))
