@@ -10,7 +10,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability
-from waiting import POLL_S
+from waiting import POLL_S, until
 
 WAIT_S = 30.0
 OUTPUT = route("line-7", "hydraulics", "overload", schema=Schema.int())
@@ -61,6 +61,8 @@ async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh)
                     if [row["published"] for row in rows] == [10, 10]:
                         break
                     await asyncio.sleep(POLL_S)
+            # The panel may have the last event before the other producer has it.
+            await until(lambda: len(heard["a"]) >= 20 and len(heard["b"]) >= 20)
             assert sorted(heard["a"]) == sorted(heard["b"]) == list(range(20))
             assert [(row["offered"], row["delivered"], row["unexplained"]) for row in rows] == [
                 (10, 10, 0)
