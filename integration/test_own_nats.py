@@ -14,7 +14,7 @@ import nats
 import pytest
 from machines import Machine, Server, wait_for
 from meshfold.mesh.apps.host_sampler import routes_of
-from test_transport_nats import write_pair
+from plain_server import write_pair
 
 pytestmark = pytest.mark.deploy
 

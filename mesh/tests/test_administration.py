@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from guests import join_as
 from lying import WAIT_S, command
 from meshfold.core import Schema, SystemClock, route
 from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
@@ -21,7 +22,6 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.runtime.audit_log import AuditLog
 from meshfold.mesh.runtime.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
 from meshfold.security import Capability, GrantBook, NodeKeys
-from test_lying_members import join_as
 from waiting import until
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())

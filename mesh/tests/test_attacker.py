@@ -31,7 +31,7 @@ from meshfold.security import (
     Sealer,
     voters_hash,
 )
-from test_mesh_attacks import wide_open
+from open_broker import wide_open
 
 WAIT_S = 60.0
 ATTEMPTS = 10_000

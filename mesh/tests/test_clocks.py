@@ -6,7 +6,8 @@ import logging
 from typing import Any
 
 import pytest
-from meshfold.core import ManualClock, Schema, route
+from arriving import LEVEL, arrives
+from meshfold.core import ManualClock
 from meshfold.mesh import Node
 from meshfold.mesh.cli.mesh_checks import MeshState, clock_check
 from meshfold.mesh.clock_offset import ahead_ms, offset_text
@@ -14,12 +15,10 @@ from meshfold.mesh.clocks import LEAD_MS_MAX, HybridClock
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.security import CLOCK_MS_MAX
-from test_mesh_rotation import FLOW, READING, signed
+from sealed_routes import FLOW, READING, signed
 from voting import NAMES, WAIT_S, Voters
 from waiting import until
 from wrong_clocks import DAY_S, set_clock, start_with
-
-LEVEL = route("edge", "tank", "level", schema=Schema.int())
 
 
 def test_stamps_rise_follow_others_a_little_and_go_back_with_the_clock() -> None:
@@ -36,17 +35,6 @@ def test_stamps_rise_follow_others_a_little_and_go_back_with_the_clock() -> None
     assert hlc.stamp() >> 16 == hlc.now_ms()
     clock.set_wall(10**18)
     assert hlc.stamp() >> 16 == hlc.now_ms(), "what was stamped ahead does not hold it there"
-
-
-async def arrives(owner: Node, reader: Node, value: int) -> None:
-    """Publish until the reader has the value."""
-
-    def there() -> bool:
-        owner.graph.publish(LEVEL, value)
-        latest = reader.graph.latest(LEVEL)
-        return latest is not None and latest.value == value
-
-    await until(there)
 
 
 @pytest.mark.parametrize("off_s", [-30 * DAY_S, -3600, 3600, 2 * DAY_S])

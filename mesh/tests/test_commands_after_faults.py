@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from killing import killed
 from lying import command
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
@@ -15,7 +16,6 @@ from meshfold.mesh.durable.entry_reader import EntryReader
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability
 from storing import COUNTS, eventually, store
-from test_mesh_audit import killed
 from waiting import WAIT_S, until
 from working import LEASE_S, worker
 

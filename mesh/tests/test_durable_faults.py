@@ -21,7 +21,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable, TransportTimeout
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node
 from meshfold.mesh.bench.cluster import clustered
 from meshfold.mesh.bench.takeover import takeover
 from meshfold.mesh.broker import server as embedded
@@ -30,6 +30,9 @@ from meshfold.mesh.durable import Retention, entry_reader, outgoing, writer
 from meshfold.mesh.durable.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.store import keeper, scrubber
+from open_broker import wide_open
+from plain_server import PlainServer
+from store_faults import MIB, api, confirmed, stream_shrinks
 from storing import (
     BLOBS,
     COUNTS,
@@ -42,12 +45,9 @@ from storing import (
     store,
     values,
 )
-from test_mesh_attacks import wide_open
-from test_transport_nats import PlainServer
 from voting import NAMES, Voters
 from waiting import WAIT_S
 
-MIB = 1024 * 1024
 SUMS = route("adder", "line", "sums", schema=Schema.int())
 ADDER = """
 import sys
@@ -69,25 +69,6 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (outgoing, writer):
         monkeypatch.setattr(module, "CONFIRM_S", 0.1)
         monkeypatch.setattr(module, "IDLE_S", 0.2)
-
-
-async def confirmed(bridge: Bridge) -> None:
-    await eventually(lambda: not bridge.counters["unconfirmed"])
-
-
-async def api(hub: Node, what: str, **body: Any) -> dict[str, Any]:
-    """Call JetStream for the mesh's stream, with the login of a voter."""
-    name = (await hub.query("durable_store", node=hub.name))["stream"]
-    answer = await hub.transport.request(
-        f"$JS.API.STREAM.{what}.{name}", json.dumps(body).encode(), timeout_s=WAIT_S
-    )
-    return dict(json.loads(answer.data))
-
-
-async def stream_shrinks(hub: Node, field: str, limit: int) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while (await api(hub, "INFO"))["state"][field] > limit:  # noqa: ASYNC110 - it depends on the server
-            await asyncio.sleep(POLL_S)
 
 
 @pytest.mark.parametrize("loss", ["wiped", "rolled back"])

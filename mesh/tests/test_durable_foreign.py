@@ -25,9 +25,9 @@ from meshfold.mesh.voter.store import keeper, ledger
 from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
 from meshfold.mesh.voter.store.store_times import StoreTimes
 from meshfold.mesh.voter.store.stream import Stream
+from open_broker import wide_open
+from store_faults import MIB, api, confirmed, stream_shrinks
 from storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
-from test_durable_faults import MIB, api, confirmed, stream_shrinks
-from test_mesh_attacks import wide_open
 from voting import NAMES, Voters
 from waiting import WAIT_S
 

@@ -9,21 +9,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from expiring_grants import control_of, ended, guest_of, outsider_of, rotations
+from logins import authority_of, client_of, joined, refused
 from meshfold.core import Schema, route
 from meshfold.core.errors import KeyMissing, NoQuorum
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import MemberFolder, identity_of
+from meshfold.mesh.enrolment import MemberFolder
 from meshfold.mesh.enrolment.link_grants import link_capabilities
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import credentials
 from meshfold.mesh.transport import NatsTransport
-from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
 from meshfold.security import Authority, Capability, Grant, Issuer
 from storing import COUNTS, READING, collect, eventually, store, values
-from test_login_revocation import authority_of, client_of, joined, refused
 from voting import NAMES, Voters
 from waiting import WAIT_S, until
 from wrong_clocks import DAY_S, set_clock, start_with
@@ -41,16 +41,6 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes have clocks that a test can set, and voters look for expired grants often."""
     start_with(monkeypatch, ())
     monkeypatch.setattr("meshfold.mesh.voter.voter_services.EXPIRY_S", 0.02)
-
-
-def control_of(voter: Node) -> Control:
-    assert voter.session.voter.control is not None
-    return voter.session.voter.control
-
-
-def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:
-    """Path and epoch of each rotation in the policy."""
-    return [(one.path, one.epoch) for one in control_of(voter).policy_store.record.epochs.raises]
 
 
 def members_epoch(voter: Node) -> int:
@@ -75,12 +65,6 @@ async def issue(
     return grant
 
 
-async def ended(voter: Node, *grants: Grant) -> None:
-    """Wait until a voter has dealt with expired grants."""
-    state = control_of(voter).log.state
-    await until(lambda: all(ENDED + grant.hash.hex() in state.values for grant in grants))
-
-
 async def cut_off(voter: Node, grant: Grant, client: NatsTransport) -> None:
     """Wait until a voter has told the server of an expired grant, and check that the client's login is refused."""
     await ended(voter, grant)
@@ -89,19 +73,8 @@ async def cut_off(voter: Node, grant: Grant, client: NatsTransport) -> None:
     assert await refused(client)
 
 
-def guest_of(folder: MemberFolder) -> Node:
-    return Node.open("guest", context=folder.path / "context.json")
-
-
 def login_of(folder: MemberFolder) -> str:
     return (folder.path / "login.jwt").read_text()
-
-
-def outsider_of(mesh: LocalMesh) -> bytes:
-    """The key of a node that has no grant."""
-    assert mesh.context is not None
-    mesh.node("outsider")
-    return identity_of(mesh.context, "outsider").node_pub
 
 
 @pytest.mark.parametrize("pattern", [LEVEL.address, BELOW_EDGE, ">"])

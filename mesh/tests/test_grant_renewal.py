@@ -7,14 +7,14 @@ import time
 from pathlib import Path
 
 import pytest
+from expiring_grants import control_of, ended, guest_of, rotations
+from logins import authority_of, joined
 from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
 from meshfold.security import Grant
 from meshfold.security.grant_book import GRANTS_EACH_MAX
 from storing import COUNTS, READING
-from test_grant_expiry import control_of, ended, guest_of, rotations
-from test_login_revocation import authority_of, joined
 from waiting import WAIT_S
 from wrong_clocks import DAY_S, set_clock, start_with
 

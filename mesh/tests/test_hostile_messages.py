@@ -15,7 +15,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
-from test_mesh_attacks import wide_open
+from open_broker import wide_open
 
 WAIT_S = 30.0
 VARIANTS = 100

@@ -19,7 +19,7 @@ from meshfold.mesh.broker.jwt import mint_user
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
 from meshfold.mesh.transport import Login, NatsTransport
-from test_mesh_rotation import signed
+from sealed_routes import signed
 from waiting import until
 
 WAIT_S = 30.0

@@ -15,7 +15,7 @@ from meshfold.mesh.records import Query, encode
 from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.mesh.subjects import GROUP
 from meshfold.security.allowance import Allowance
-from test_mesh_attacks import wide_open
+from open_broker import wide_open
 from waiting import until
 
 #: Deeper than any decoder of Python follows.

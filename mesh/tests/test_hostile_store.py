@@ -19,7 +19,7 @@ from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
-from test_transport_nats import PlainServer
+from plain_server import PlainServer
 from waiting import until
 
 WAIT_S = 30.0

@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from logins import READING, SECRET, WAIT_S, authority_of, joined
 from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.core.model.registry import Action
@@ -21,11 +22,10 @@ from meshfold.mesh.rpc.sealed_messages import Introduced
 from meshfold.mesh.transport.login import jwt_expiry_s
 from meshfold.mesh.voter.credential_renewal import Renewed
 from meshfold.security import AT_ONCE, Grant, Identity
-from test_login_revocation import READING, SECRET, WAIT_S, authority_of, joined
-from test_mesh_attacks import wide_open
-from test_mesh_rotation import signed
-from test_write_requests import LAMP, allow
+from open_broker import wide_open
+from sealed_routes import signed
 from waiting import until
+from writing_lamp import LAMP, allow
 
 HOUR_MS = 3_600_000
 

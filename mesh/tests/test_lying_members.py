@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+from guests import join_as
 from lying import WAIT_S, Liar, checkpoint, command
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.invites import Invites
-from meshfold.mesh.enrolment.join_client import join
 from meshfold.mesh.enrolment.member_folder import MemberFolder
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.records import Heartbeat
@@ -25,20 +22,6 @@ from waiting import until
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
 READING = ("--action", "META_READ", "--action", "PAYLOAD_OPEN")
-
-
-async def join_as(mesh: LocalMesh, name: str, folder: Path) -> MemberFolder:
-    """Join by a fresh token."""
-    assert mesh.context is not None and mesh.context.authority_dir is not None
-    token = Invites(AuthorityFolder.open(mesh.context.authority_dir)).make(
-        mesh="local",
-        name=name,
-        roles=("node",),
-        capabilities=(),
-        url=mesh.context.url,
-        expires_ms=time.time_ns() // 1_000_000 + 3_600_000,
-    )
-    return await join(token.encode(), folder)
 
 
 async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who_calls_itself_so(

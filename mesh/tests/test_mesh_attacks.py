@@ -10,38 +10,18 @@ from typing import Any
 
 import nats
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.enrolment import AuthorityFolder
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
-from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport import Login
+from open_broker import wide_open
 from waiting import until
 
 WAIT_S = 20.0
 CANARY = "canary-5f1c9e77d2"
 SECRET = route("edge", "vault", "secret", schema=Schema.str())
 OTHER = route("edge", "vault", "other", schema=Schema.str())
-
-
-def wide_open(mesh: LocalMesh) -> NatsTransport:
-    """A login of this mesh's account that may publish and subscribe everywhere."""
-    key = Ed25519PrivateKey.generate()
-    assert mesh.context is not None and mesh.context.authority_dir is not None
-    token = AuthorityFolder.open(mesh.context.authority_dir).mint_login(
-        key.public_key().public_bytes_raw(),
-        name="hostile",
-        permissions=Permissions(pub=(">",), sub=(">",), allow_responses=True),
-        expires_s=2**33,
-    )
-    return NatsTransport(
-        mesh.context.url,
-        name="hostile",
-        login=Login(jwt=lambda: token, sign=key.sign),
-        inbox_prefix="_HOSTILE",
-    )
 
 
 async def start(hub: Node, edge: Node) -> None:

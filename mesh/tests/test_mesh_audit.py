@@ -8,6 +8,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from killing import killed
 from lying import command
 from meshfold.core import Address, Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
@@ -19,7 +20,7 @@ from meshfold.mesh.node import Node
 from meshfold.mesh.node.graph_queries import GrantedSight
 from meshfold.mesh.runtime.route_claims import RouteUse
 from meshfold.security import Grant, StartRecord, read_audit
-from test_mesh_rotation import signed
+from sealed_routes import signed
 from waiting import until
 
 WAIT_S = 30.0
@@ -264,20 +265,3 @@ async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_sa
     assert first.endswith(f"from edge, life {lives[0]} (ended)") and second.endswith(
         f"from edge, life {lives[1]}"
     )
-
-
-async def killed(node: Node) -> None:
-    """As after SIGKILL: the connection ends, nothing is written, nothing is said."""
-    session = node.session
-    for job in (
-        session.policy_sync._job,
-        session.runtime.audit._job,
-        session.credentials._job,
-        session.heartbeats._job,
-        session.clock_check._job,
-        session._voter_watch._job,
-    ):
-        assert job is not None
-        job.cancel()
-    await session.runtime.transport.close(drain=False)
-    session.runtime.store.restart_state.close()

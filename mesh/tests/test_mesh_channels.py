@@ -15,8 +15,8 @@ from meshfold.mesh.rpc.write_server import QUICK_MIN
 from meshfold.security import Capability
 from meshfold.security.channel import REQUEST
 from meshfold.security.channel_table import ChannelTable
-from test_write_requests import LAMP, writing
 from waiting import WAIT_S, until
+from writing_lamp import LAMP, writing
 
 
 async def test_a_request_runs_once_whatever_becomes_of_its_channel(

@@ -7,7 +7,7 @@ import random
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh.local import LocalMesh
-from test_mesh_rotation import WAIT_S, delivered, lost
+from sealed_routes import WAIT_S, delivered, lost
 from waiting import until
 
 IMAGE = route("edge", "camera", "image", schema=Schema.bytes("image"))

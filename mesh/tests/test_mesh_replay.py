@@ -14,7 +14,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
-from test_mesh_rotation import READING, delivered, signed
+from sealed_routes import READING, delivered, signed
 from waiting import until
 
 WAIT_S = 30.0

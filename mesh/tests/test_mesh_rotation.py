@@ -21,36 +21,18 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.runtime.policy_sync import WRAP_OVERLAP_S
-from meshfold.security import Capability, Grant, Keyring
+from meshfold.security import Keyring
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.wrap_record import WrapRecord
-from test_mesh_attacks import wide_open
+from open_broker import wide_open
+from sealed_routes import FLOW, VAULT, WAIT_S, delivered, lost, signed
 from waiting import until
 
-WAIT_S = 30.0
-FLOW = route("edge", "line", "flow", schema=Schema.int())
-VAULT = route("edge", "line", "vault", schema=Schema.int(), shreddable=True)
-READING = Action.META_READ | Action.PAYLOAD_OPEN
 #: Events a second of the load, and how long it lasts around the change.
 RATE_HZ = 5_000
 TICK_S = 0.005
-
-
-def signed(mesh: LocalMesh, name: str, pattern: str, action: Action = READING, depth_left: int = 0) -> Grant:
-    """A grant of the mesh's issuer for an hour."""
-    assert mesh.context is not None and mesh.context.authority_dir is not None
-    now_ms = time.time_ns() // 1_000_000
-    return AuthorityFolder.open(mesh.context.authority_dir).issuer.issue_grant(
-        identity_of(mesh.context, name).node_pub,
-        (Capability(action, pattern),),
-        not_before_ms=now_ms,
-        not_after_ms=now_ms + 3_600_000,
-        policy_epoch=0,
-        depth_left=depth_left,
-    )
 
 
 class Load:
@@ -79,16 +61,6 @@ class Load:
     def __exit__(self, *error: object) -> None:
         assert self._job is not None
         self._job.cancel()
-
-
-def delivered(node: Node, r: Any = FLOW) -> int:
-    """Events of a route at a reader."""
-    return int(node.read(r).counters["delivered"])
-
-
-def lost(node: Node, r: Any = FLOW) -> dict[str, int]:
-    """What a reader lost, by reason."""
-    return dict(node.read(r).counters["dropped"])
 
 
 def vector(frame: bytes) -> bytes:

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 import yaml
+from healthy_node import WELL
 from meshfold.mesh.telemetry.metrics import render
 from prometheus_client.parser import text_string_to_metric_families
-from test_health import WELL
 
 FOLDER = Path(__file__).parents[2] / "helm/meshfold/monitoring"
 ALERTS: list[dict[str, Any]] = [

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from arriving import LEVEL, arrives
+from logins import joined
 from meshfold.consensus import Fence
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action
@@ -18,9 +20,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.files import FileWriter
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import NodeKeys
-from test_clocks import LEVEL, arrives
-from test_login_revocation import joined
-from test_mesh_rotation import VAULT, signed
+from sealed_routes import VAULT, signed
 from voting import NAMES, WAIT_S, Voters
 from waiting import until
 

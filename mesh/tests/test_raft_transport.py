@@ -15,7 +15,7 @@ from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.security.channel import REQUEST
-from test_mesh_attacks import wide_open
+from open_broker import wide_open
 from voting import NAMES, Voters
 from waiting import until
 

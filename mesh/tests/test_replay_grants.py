@@ -5,14 +5,14 @@ from __future__ import annotations
 import time
 
 import pytest
+from expiring_grants import outsider_of
+from logins import authority_of
 from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
 from meshfold.security import Capability, Caveat, CaveatKind
 from storing import COUNTS, READING, collect, eventually, grant, store, values
-from test_grant_expiry import outsider_of
-from test_login_revocation import authority_of
 from waiting import WAIT_S
 
 REPLAY_ALL = Capability(Action.REPLAY_READ, ">", (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),))

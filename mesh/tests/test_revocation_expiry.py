@@ -11,7 +11,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold.security import Grant
 from meshfold.security.policy_record import REVOKED_MAX
-from test_mesh_rotation import FLOW, READING, signed
+from sealed_routes import FLOW, READING, signed
 
 
 async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: LocalMesh) -> None:

@@ -6,26 +6,21 @@ import asyncio
 import base64
 import binascii
 import contextlib
-import datetime
-import ipaddress
 import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
 
 import pytest
 from brokers import OPEN, WAIT_S, NatsBroker, arrived
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
-from meshfold.mesh.broker import BrokerAccounts, EmbeddedServer, Permissions, find_server, guarded
+from meshfold.mesh.broker import BrokerAccounts, EmbeddedServer, Permissions
 from meshfold.mesh.transport import Login, NatsTransport, tls_context
 from meshfold.mesh.transport.connection import Connection
+from plain_server import PlainServer, write_pair
 from waiting import until
 
 
@@ -339,65 +334,6 @@ def test_a_folder_others_can_read_is_closed_to_them(tmp_path: Path) -> None:
     assert folder.stat().st_mode & 0o077 == 0
     assert (folder / "server.conf").stat().st_mode & 0o077 == 0
     server.stop()
-
-
-class PlainServer:
-    """A nats-server without operator mode, from a configuration of the test's own."""
-
-    def __init__(self, folder: Path, config: str, port: int = -1) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        path = folder / "own.conf"
-        path.write_text(f'listen: "127.0.0.1:{port}"\nports_file_dir: "{folder}"\n{config}')
-        self.process = subprocess.Popen(
-            guarded(find_server(), "-c", str(path)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        )
-        self._ports = folder / f"nats-server_{self.process.pid}.ports"
-
-    async def port(self, of: str = "nats") -> int:
-        """Where it listens, once it does."""
-        import json
-
-        while True:
-            assert self.process.poll() is None
-            try:
-                return int(json.loads(self._ports.read_text())[of][0].rpartition(":")[2])
-            except (OSError, ValueError):
-                await asyncio.sleep(0)
-
-    def stop(self) -> None:
-        """End it."""
-        self.process.terminate()
-        self.process.wait()
-
-
-def write_pair(
-    folder: Path, name: str, issuer: Any = None, *, address: str = "127.0.0.1", ended_days: int = -1
-) -> Any:
-    """Make a key and a certificate for the address, signed by `issuer` or itself; it ended so many days ago."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-    now = datetime.datetime.now(datetime.UTC)
-    builder = (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer[0].subject if issuer else subject)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=ended_days + 2))
-        .not_valid_after(now - datetime.timedelta(days=ended_days))
-        .add_extension(x509.BasicConstraints(ca=issuer is None, path_length=None), critical=True)
-    )
-    if issuer:
-        names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))])
-        builder = builder.add_extension(names, critical=False)
-    certificate = builder.sign(issuer[1] if issuer else key, hashes.SHA256())
-    (folder / f"{name}.pem").write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
-    (folder / f"{name}.key").write_bytes(
-        key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
-    )
-    return certificate, key
 
 
 async def test_tls_with_a_private_authority_connects_and_a_stranger_is_refused(tmp_path: Path) -> None:

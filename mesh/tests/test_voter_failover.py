@@ -17,7 +17,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
 from meshfold.mesh.local import LocalMesh
-from test_mesh_rotation import signed
+from sealed_routes import signed
 from voting import NAMES, WAIT_S
 from waiting import until
 

@@ -18,7 +18,7 @@ from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import credentials
 from meshfold.mesh.rpc.responder import Handler
 from meshfold.security import Identity, PolicyRecord, Raise
-from test_mesh_rotation import signed
+from sealed_routes import signed
 from voting import NAMES, WAIT_S, Voters
 from waiting import until
 

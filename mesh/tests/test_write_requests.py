@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
 
@@ -27,7 +25,6 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
-from meshfold.core.writes import Shadow, WriteBinding
 from meshfold.mesh import Node
 from meshfold.mesh.cli import app as cli
 from meshfold.mesh.enrolment import AuthorityFolder, identity_of
@@ -36,40 +33,11 @@ from meshfold.mesh.records import Write
 from meshfold.mesh.rpc.write_client import OWNER_SHARE
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
-from test_mesh_attacks import wide_open
+from open_broker import wide_open
 from waiting import until
+from writing_lamp import LAMP, WAIT_S, allow, writing
 
-WAIT_S = 30.0
-LAMP = WriteBinding.logical("edge", "lamp", "brightness", schema=Schema.float())
 OPEN = route("edge", "valve", "open", schema=Schema.bool(), plane="write", variant="request")
-
-
-async def allow(mesh: LocalMesh, operator: Node, name: str, pattern: str, *caveats: Caveat) -> None:
-    """Grant WRITE_REQUEST to a node that has been here."""
-    assert mesh.context is not None and mesh.context.authority_dir is not None
-    now_ms = time.time_ns() // 1_000_000
-    grant = AuthorityFolder.open(mesh.context.authority_dir).issuer.issue_grant(
-        identity_of(mesh.context, name).node_pub,
-        (Capability(Action.WRITE_REQUEST, pattern, caveats),),
-        not_before_ms=now_ms,
-        not_after_ms=now_ms + 3_600_000,
-        policy_epoch=0,
-        depth_left=0,
-    )
-    await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
-
-
-@asynccontextmanager
-async def writing(mesh: LocalMesh, *caveats: Caveat) -> AsyncIterator[tuple[Node, Node, Shadow[Any, Any]]]:
-    """(edge, panel, the lamp's shadow): edge shares the lamp's request route, panel may write on it."""
-    async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shadow = edge.graph.writes.bind(LAMP)
-        await edge.share(LAMP.request).ready(WAIT_S)
-        async with mesh.node("panel"):
-            pass
-        await allow(mesh, operator, "panel", LAMP.request.address, *caveats)
-        async with mesh.node("panel") as panel:
-            yield edge, panel, shadow
 
 
 async def led(node: Node, name: str) -> Token:

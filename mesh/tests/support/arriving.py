@@ -1,0 +1,20 @@
+"""A route, and a check that its events arrive."""
+
+from __future__ import annotations
+
+from meshfold.core import Schema, route
+from meshfold.mesh import Node
+from waiting import until
+
+LEVEL = route("edge", "tank", "level", schema=Schema.int())
+
+
+async def arrives(owner: Node, reader: Node, value: int) -> None:
+    """Publish until the reader has the value."""
+
+    def there() -> bool:
+        owner.graph.publish(LEVEL, value)
+        latest = reader.graph.latest(LEVEL)
+        return latest is not None and latest.value == value
+
+    await until(there)

@@ -1,0 +1,38 @@
+"""Grants that end when a test says so."""
+
+from __future__ import annotations
+
+from meshfold.mesh import Node
+from meshfold.mesh.enrolment import MemberFolder, identity_of
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.grant_expiry import ENDED
+from meshfold.security import Grant
+from waiting import until
+
+
+def control_of(voter: Node) -> Control:
+    assert voter.session.voter.control is not None
+    return voter.session.voter.control
+
+
+def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:
+    """Path and epoch of each rotation in the policy."""
+    return [(one.path, one.epoch) for one in control_of(voter).policy_store.record.epochs.raises]
+
+
+async def ended(voter: Node, *grants: Grant) -> None:
+    """Wait until a voter has dealt with expired grants."""
+    state = control_of(voter).log.state
+    await until(lambda: all(ENDED + grant.hash.hex() in state.values for grant in grants))
+
+
+def guest_of(folder: MemberFolder) -> Node:
+    return Node.open("guest", context=folder.path / "context.json")
+
+
+def outsider_of(mesh: LocalMesh) -> bytes:
+    """The key of a node that has no grant."""
+    assert mesh.context is not None
+    mesh.node("outsider")
+    return identity_of(mesh.context, "outsider").node_pub

@@ -1,0 +1,26 @@
+"""Members that join a running mesh with the rights that a test gives them."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.enrolment.invites import Invites
+from meshfold.mesh.enrolment.join_client import join
+from meshfold.mesh.enrolment.member_folder import MemberFolder
+from meshfold.mesh.local import LocalMesh
+
+
+async def join_as(mesh: LocalMesh, name: str, folder: Path) -> MemberFolder:
+    """Join by a fresh token."""
+    assert mesh.context is not None and mesh.context.authority_dir is not None
+    token = Invites(AuthorityFolder.open(mesh.context.authority_dir)).make(
+        mesh="local",
+        name=name,
+        roles=("node",),
+        capabilities=(),
+        url=mesh.context.url,
+        expires_ms=time.time_ns() // 1_000_000 + 3_600_000,
+    )
+    return await join(token.encode(), folder)

@@ -1,0 +1,27 @@
+"""A client of the broker that may do everything."""
+
+from __future__ import annotations
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from meshfold.mesh.broker import Permissions
+from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.transport import Login, NatsTransport
+
+
+def wide_open(mesh: LocalMesh) -> NatsTransport:
+    """A login of this mesh's account that may publish and subscribe everywhere."""
+    key = Ed25519PrivateKey.generate()
+    assert mesh.context is not None and mesh.context.authority_dir is not None
+    token = AuthorityFolder.open(mesh.context.authority_dir).mint_login(
+        key.public_key().public_bytes_raw(),
+        name="hostile",
+        permissions=Permissions(pub=(">",), sub=(">",), allow_responses=True),
+        expires_s=2**33,
+    )
+    return NatsTransport(
+        mesh.context.url,
+        name="hostile",
+        login=Login(jwt=lambda: token, sign=key.sign),
+        inbox_prefix="_HOSTILE",
+    )

@@ -1,0 +1,42 @@
+"""Routes, signed grants and counts for the tests of keys and grants."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from meshfold.core import Schema, route
+from meshfold.core.model.registry import Action
+from meshfold.mesh import Node
+from meshfold.mesh.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.local import LocalMesh
+from meshfold.security import Capability, Grant
+
+WAIT_S = 30.0
+FLOW = route("edge", "line", "flow", schema=Schema.int())
+VAULT = route("edge", "line", "vault", schema=Schema.int(), shreddable=True)
+READING = Action.META_READ | Action.PAYLOAD_OPEN
+
+
+def signed(mesh: LocalMesh, name: str, pattern: str, action: Action = READING, depth_left: int = 0) -> Grant:
+    """A grant of the mesh's issuer for an hour."""
+    assert mesh.context is not None and mesh.context.authority_dir is not None
+    now_ms = time.time_ns() // 1_000_000
+    return AuthorityFolder.open(mesh.context.authority_dir).issuer.issue_grant(
+        identity_of(mesh.context, name).node_pub,
+        (Capability(action, pattern),),
+        not_before_ms=now_ms,
+        not_after_ms=now_ms + 3_600_000,
+        policy_epoch=0,
+        depth_left=depth_left,
+    )
+
+
+def delivered(node: Node, r: Any = FLOW) -> int:
+    """Events of a route at a reader."""
+    return int(node.read(r).counters["delivered"])
+
+
+def lost(node: Node, r: Any = FLOW) -> dict[str, int]:
+    """What a reader lost, by reason."""
+    return dict(node.read(r).counters["dropped"])

@@ -1,0 +1,35 @@
+"""Looks at the stream of the store as a client of the broker."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+from meshfold.mesh import Bridge, Node
+from storing import (
+    POLL_S,
+    eventually,
+)
+from waiting import WAIT_S
+
+MIB = 1024 * 1024
+
+
+async def confirmed(bridge: Bridge) -> None:
+    await eventually(lambda: not bridge.counters["unconfirmed"])
+
+
+async def api(hub: Node, what: str, **body: Any) -> dict[str, Any]:
+    """Call JetStream for the mesh's stream, with the login of a voter."""
+    name = (await hub.query("durable_store", node=hub.name))["stream"]
+    answer = await hub.transport.request(
+        f"$JS.API.STREAM.{what}.{name}", json.dumps(body).encode(), timeout_s=WAIT_S
+    )
+    return dict(json.loads(answer.data))
+
+
+async def stream_shrinks(hub: Node, field: str, limit: int) -> None:
+    async with asyncio.timeout(WAIT_S):
+        while (await api(hub, "INFO"))["state"][field] > limit:  # noqa: ASYNC110 - it depends on the server
+            await asyncio.sleep(POLL_S)
