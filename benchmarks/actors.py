@@ -12,8 +12,9 @@ from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, actor, template
 from meshfold.core.actors.actor import Run
 from meshfold.core.actors.network import Addable
-from meshfold.mesh.bench.growth import apart, resident
-from meshfold.mesh.bench.reference import Case, Figure
+
+from benchmarks.growth import apart, resident
+from benchmarks.reference import Case, Figure
 
 __all__ = ("ACTOR_CASES", "ACTOR_FIGURES")
 

@@ -6,9 +6,9 @@ import contextlib
 import socket
 from collections.abc import Generator
 
-from meshfold.mesh.broker.server import EmbeddedServer
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.transport.broker.server import EmbeddedServer
 
 __all__ = ("clustered",)
 

@@ -20,14 +20,15 @@ from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core import Schema, route
-from meshfold.mesh.bench.reference import Case, Figure
-from meshfold.mesh.bench.takeover import TAKEOVER_FIGURES
-from meshfold.mesh.bridge import Bridge
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.transport.broker import Permissions
 from nats.aio.client import Client
+
+from benchmarks.reference import Case, Figure
+from benchmarks.takeover import TAKEOVER_FIGURES
 
 __all__ = ("DURABLE_FIGURES", "durable_cases")
 

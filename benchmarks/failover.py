@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import Final
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.mesh.bench.edge import say
-from meshfold.mesh.bench.reference import Result
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
+
+from benchmarks.edge import say
+from benchmarks.reference import Result
 
 __all__ = ("run_failover",)
 
@@ -44,7 +45,7 @@ class _Voters:
 
     async def start(self, name: str) -> None:
         """Start a voter, and return when it runs."""
-        program = "from meshfold.mesh.bench import failover; failover.main()"
+        program = "from benchmarks import failover; failover.main()"
         process = self._processes[name] = await asyncio.create_subprocess_exec(
             sys.executable, "-P", "-c", program, name, self._context, stdin=PIPE, stdout=PIPE
         )

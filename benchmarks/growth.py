@@ -16,7 +16,8 @@ from pathlib import Path
 from time import perf_counter_ns
 
 from meshfold.core import Event, Graph, Route, Schema, route
-from meshfold.mesh.bench.reference import Figure
+
+from benchmarks.reference import ROOT, Figure
 
 __all__ = ("GROWTH_FIGURES", "apart", "resident")
 
@@ -112,7 +113,7 @@ def flat(count: int) -> float:
 
 
 def _number_from(*arguments: str, env: dict[str, str] | None = None) -> float:
-    return float(subprocess.check_output([sys.executable, "-P", *arguments], timeout=PROCESS_S, env=env))
+    return float(subprocess.check_output([sys.executable, *arguments], timeout=PROCESS_S, env=env, cwd=ROOT))
 
 
 def apart(module: str, what: str, count: int) -> float:

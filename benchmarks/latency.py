@@ -18,11 +18,12 @@ from statistics import median
 from typing import Final
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bench.links import LINKS, SETTING, WAIT_S, Link, Setup
-from meshfold.mesh.bench.reference import Result
-from meshfold.mesh.enrolment.local_enrolment import grant_locally
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment.local_enrolment import grant_locally
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
+
+from benchmarks.links import LINKS, SETTING, WAIT_S, Link, Setup
+from benchmarks.reference import ROOT, Result
 
 __all__ = ("run_latency",)
 
@@ -86,10 +87,10 @@ async def _linked(mesh: LocalMesh, names: list[str]) -> AsyncGenerator[tuple[dic
         port = free.getsockname()[1]
     async with mesh.node("hub") as hub, contextlib.AsyncExitStack() as stack:
         links = {name: await stack.enter_async_context(LINKS[name](Setup(hub, port))) for name in names}
-        program, pipe = "from meshfold.mesh.bench import links; links.main()", asyncio.subprocess.PIPE
+        program, pipe = "from benchmarks import links; links.main()", asyncio.subprocess.PIPE
         arguments = ("-c", program, str(mesh.context.path), str(port), *names)
         child = await asyncio.create_subprocess_exec(
-            sys.executable, "-P", *arguments, stdin=pipe, stdout=pipe, limit=1 << 24
+            sys.executable, *arguments, cwd=ROOT, stdin=pipe, stdout=pipe, limit=1 << 24
         )
         lines, answers = child.stdin, child.stdout
         assert lines is not None

@@ -19,10 +19,10 @@ from typing import Any, Final, NamedTuple
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core import Schema, route
 from meshfold.core.writes import WriteBinding
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.node import Node
 from meshfold.mesh.transport import Login
+from meshfold.mesh.transport.broker import Permissions
 from nats.aio.client import Client
 
 __all__ = ("EVENTS", "LINKS", "SETTING", "Link", "Setup", "main")

@@ -7,7 +7,8 @@ from functools import partial
 from time import perf_counter
 
 from meshfold.core import Event, Graph, Route, Schema, Tracing, route
-from meshfold.mesh.bench.reference import Case
+
+from benchmarks.reference import Case
 
 __all__ = ("LOCAL_CASES", "publish_rate")
 

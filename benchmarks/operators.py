@@ -9,8 +9,9 @@ from time import perf_counter
 from typing import Any
 
 from meshfold.core import Graph, Pipeline, Route, Schema, mean, route, value
-from meshfold.mesh.bench.local import publish_rate
-from meshfold.mesh.bench.reference import Case
+
+from benchmarks.local import publish_rate
+from benchmarks.reference import Case
 
 __all__ = ("OPERATOR_CASES",)
 

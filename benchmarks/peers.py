@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 from time import perf_counter
 from typing import Any
 
-from meshfold.mesh.bench.reference import Case
+from benchmarks.reference import Case
 
 __all__ = ("with_peers",)
 

@@ -9,11 +9,14 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-__all__ = ("Case", "Figure", "Result", "reference", "run_cases", "run_figures")
+__all__ = ("ROOT", "Case", "Figure", "Result", "reference", "run_cases", "run_figures")
 
+#: Other processes start in this folder, where they can import the benchmarks.
+ROOT = Path(__file__).resolve().parent.parent
 REFERENCE_ITEMS = 150_000
 QUICK_DIVISOR = 20
 

@@ -14,9 +14,7 @@ from typing import Any, Final
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from meshfold.core import Action, Graph, Schema, SystemClock, route
 from meshfold.core.model.route import Secrecy
-from meshfold.mesh.bench.edge import record
-from meshfold.mesh.bench.reference import Case
-from meshfold.mesh.bridge.outgoing import FRAME_BYTES_MAX, FRAME_EVENTS_MAX
+from meshfold.mesh.live.outgoing import FRAME_BYTES_MAX, FRAME_EVENTS_MAX
 from meshfold.security import (
     Authority,
     Capability,
@@ -30,6 +28,9 @@ from meshfold.security import (
     Opener,
     Sealer,
 )
+
+from benchmarks.edge import record
+from benchmarks.reference import Case
 
 __all__ = ("SEAL_CASES",)
 

@@ -22,13 +22,14 @@ from typing import TYPE_CHECKING, Final
 
 from meshfold.core import Action, Graph, Schema, mean, route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.bench.cluster import clustered
-from meshfold.mesh.bench.reference import Figure
-from meshfold.mesh.broker.server import EmbeddedServer
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.node import Node
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.transport.broker.server import EmbeddedServer
 from meshfold.security import Capability
+
+from benchmarks.cluster import clustered
+from benchmarks.reference import Figure
 
 if TYPE_CHECKING:
     from meshfold.mesh.work.work import Work

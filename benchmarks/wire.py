@@ -1,6 +1,6 @@
 """Edge to hub over a real nats-server: two processes, sealed, counted where the events are of use.
 
-The edge is a child process (`bench/edge.py`) that publishes when told; the hub is this one. Losses are not hidden: they fail
+The edge is a child process (`benchmarks/edge.py`) that publishes when told; the hub is this one. Losses are not hidden: they fail
 the run.
 """
 
@@ -18,10 +18,11 @@ from time import perf_counter
 from typing import Any
 
 from meshfold.core import Tap
-from meshfold.mesh.bench.edge import records
-from meshfold.mesh.bench.reference import Case
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
+
+from benchmarks.edge import records
+from benchmarks.reference import ROOT, Case
 
 __all__ = ("WIRE_CASES",)
 
@@ -36,12 +37,13 @@ class Edge:
     def __init__(self, context: Path) -> None:
         command = [
             sys.executable,
-            "-P",
             "-c",
-            "from meshfold.mesh.bench import edge; edge.main()",
+            "from benchmarks import edge; edge.main()",
             str(context),
         ]
-        self._child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self._child = subprocess.Popen(
+            command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         self._expect("ready")
 
     def _expect(self, word: str) -> None:

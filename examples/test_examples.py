@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from jaeger import JaegerServer
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 HERE = Path(__file__).parent
 RUN_S = 100

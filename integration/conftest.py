@@ -25,7 +25,7 @@ class Up:
         self.environment = {**os.environ, "MESHFOLD_CONTEXTS": str(folder / "contexts"), "NO_COLOR": "1"}
         self.log = (folder / "up.err").open("w+")
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "meshfold.mesh", "up", "--json", *arguments],
+            [sys.executable, "-m", "meshfold", "up", "--json", *arguments],
             stdout=subprocess.PIPE,
             stderr=self.log,
             env=self.environment,
@@ -60,7 +60,7 @@ class Up:
     def command(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run another command, as in a second terminal."""
         return subprocess.run(
-            [sys.executable, "-m", "meshfold.mesh", *arguments],
+            [sys.executable, "-m", "meshfold", *arguments],
             capture_output=True,
             text=True,
             env=self.environment,

@@ -12,7 +12,7 @@ from pathlib import Path
 from select import select
 from typing import Any
 
-from meshfold.mesh.broker import find_server
+from meshfold.mesh.transport.broker import find_server
 
 __all__ = ("RUN_S", "Machine", "Server", "wait_for")
 
@@ -72,7 +72,7 @@ class Machine:
 
     def start_meshfold(self, *arguments: str) -> subprocess.Popen[str]:
         """Start a `meshfold` command that keeps running."""
-        return self.start(self.python, "-m", "meshfold.mesh", *arguments)
+        return self.start(self.python, "-m", "meshfold", *arguments)
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a program and wait until it ends."""
@@ -89,7 +89,7 @@ class Machine:
 
     def meshfold(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a `meshfold` command and wait until it ends."""
-        return self.run(self.python, "-m", "meshfold.mesh", *arguments)
+        return self.run(self.python, "-m", "meshfold", *arguments)
 
     def ask(self, *arguments: str) -> Any:
         """Run a `meshfold` command that must succeed, and return its JSON document."""

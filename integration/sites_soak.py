@@ -27,10 +27,10 @@ from pathlib import Path
 from meshfold.core import Event, Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh import Node, sites
-from meshfold.mesh.broker.server import find_server, guarded
-from meshfold.mesh.files import write_private
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import NatsTransport
+from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.mesh.transport.connect import connect_within
 
 COUNTS = route("edge", "line", "counts", schema=Schema.int())

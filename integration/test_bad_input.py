@@ -21,7 +21,7 @@ def meshfold(tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
 
     def run(*arguments: str, stdin: str = "", **environ: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [sys.executable, "-m", "meshfold.mesh", *arguments],
+            [sys.executable, "-m", "meshfold", *arguments],
             input=stdin,
             capture_output=True,
             text=True,
@@ -75,7 +75,6 @@ def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) ->
         (("join", "--dir", "j", "--creds", "/dev/zero"), "/dev/zero has more than"),
         (("node", "run"), "--dir"),
         (("node", "run", "--dir", "nothing-here"), "meshfold invite"),
-        (("bench", "everything"), "durable or all"),
     ],
     ids=lambda value: " ".join(value)[:60] if isinstance(value, tuple) else "",
 )

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import typer
 from machines import Machine, wait_for
-from meshfold.mesh.cli.app import app
+from meshfold.ops.cli.app import app
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +58,7 @@ def test_every_option_of_every_command_says_what_it_is_for(words: tuple[str, ...
 
 def test_help_is_plain_without_colour_and_names_every_command() -> None:
     found = subprocess.run(
-        [sys.executable, "-m", "meshfold.mesh", "--help"],
+        [sys.executable, "-m", "meshfold", "--help"],
         capture_output=True,
         text=True,
         env={**os.environ, "NO_COLOR": "1"},
@@ -143,7 +143,6 @@ ASKED: dict[str, tuple[Callable[[Machine], list[str]], tuple[str, ...]]] = {
     "node ls": (lambda m: [], ("nodes",)),
     "node retire": (lambda m: ["guest"], ("name", "id", "retired", "policy_epoch")),
     "node rm": (lambda m: ["guest"], ("name", "id", "retired")),
-    "bench": (lambda m: ["local", "--quick"], ("results",)),
 }
 #: Commands that other tests run, because they need a special mesh, such as one with a clone.
 ELSEWHERE = {"up", "ui", "node health", "node decide", "control rm"}
@@ -281,7 +280,7 @@ def test_schema_is_json_schema_and_names_every_setting(mesh: Machine) -> None:
 
 def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
     """As in `meshfold route watch ... | head -1`."""
-    command = f"{shlex.quote(sys.executable)} -m meshfold.mesh route watch edge/host/cpu --json"
+    command = f"{shlex.quote(sys.executable)} -m meshfold route watch edge/host/cpu --json"
     answer = mesh.run("bash", "-c", f"set -o pipefail; {command} | head -n 1")
     assert answer.returncode == 0, answer.stderr
     assert len(answer.stdout.splitlines()) == 1
@@ -310,7 +309,7 @@ def test_a_reader_that_goes_away_is_no_failure(mesh: Machine) -> None:
 def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
     mesh: Machine, command: str, redirected: str, code: int, said: str
 ) -> None:
-    program = f"{shlex.quote(sys.executable)} -m meshfold.mesh"
+    program = f"{shlex.quote(sys.executable)} -m meshfold"
     answer = mesh.run("bash", "-c", f"set -o pipefail; {program} {command} {redirected}")
     assert answer.returncode == code, answer.stderr
     assert said in answer.stderr
@@ -320,7 +319,7 @@ def test_streams_that_are_closed_full_or_left_end_no_command_in_a_traceback(
 @pytest.mark.soak
 def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "machine")
-    program = f"{shlex.quote(sys.executable)} -m meshfold.mesh up --for 1s --dir"
+    program = f"{shlex.quote(sys.executable)} -m meshfold up --for 1s --dir"
     for number, redirected in enumerate(("| true", ">&- 2>&- <&-")):
         answer = machine.run("bash", "-c", f"set -o pipefail; {program} state-{number} {redirected}")
         assert answer.returncode == 0, answer.stderr
@@ -328,12 +327,14 @@ def test_up_whose_output_nobody_takes_drains_and_ends_well(tmp_path: Path) -> No
 
 
 def test_lines_of_stdin_are_published_as_they_come_and_a_bad_one_is_named(mesh: Machine) -> None:
-    script = "printf '1.5\\n2.5\\nx\\n4.5\\n' | %s -m meshfold.mesh route publish operator/notes/level - --schema float"
+    script = (
+        "printf '1.5\\n2.5\\nx\\n4.5\\n' | %s -m meshfold route publish operator/notes/level - --schema float"
+    )
     answer = mesh.run("bash", "-c", script % shlex.quote(sys.executable))
     assert answer.returncode == 2
     assert "line 3 is not JSON" in answer.stderr
     assert len(answer.stdout.splitlines()) == 2, "what stood before it was published, and each event named"
-    mixed = "printf '1\\n\"text\"\\n' | %s -m meshfold.mesh route publish operator/notes/number -"
+    mixed = "printf '1\\n\"text\"\\n' | %s -m meshfold route publish operator/notes/number -"
     answer = mesh.run("bash", "-c", mixed % shlex.quote(sys.executable))
     assert answer.returncode == 2
     assert "line 2" in answer.stderr

@@ -11,9 +11,9 @@ import pytest
 import pytest_asyncio
 from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
-from meshfold.mesh.cli.console.listener import listen_on
-from meshfold.mesh.cli.console.server import serve
 from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.ops.console.listener import listen_on
+from meshfold.ops.console.server import serve
 from meshfold.security import Capability
 from playwright.async_api import Browser, Page, expect
 from sample_plant import Plant, celsius, running_plant

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
-MESHFOLD = (sys.executable, "-m", "meshfold.mesh")
+MESHFOLD = (sys.executable, "-m", "meshfold")
 NOTEBOOK = Path(__file__).parent.parent / "examples/notebook.ipynb"
 
 

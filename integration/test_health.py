@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 RUN_S = 100.0
 
@@ -45,7 +45,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Local
     with LocalMesh(tmp_path / "state") as mesh, errors.open("wb") as log:
         command = ["node", "run", "--dir", str(mesh.state_dir), "--name", "hub", "--app", "sampler"]
         process = subprocess.Popen(
-            [sys.executable, "-m", "meshfold.mesh", *command, "--health-listen", "127.0.0.1:0"],
+            [sys.executable, "-m", "meshfold", *command, "--health-listen", "127.0.0.1:0"],
             stdout=subprocess.DEVNULL,
             stderr=log,
         )
@@ -61,7 +61,7 @@ def test_a_node_is_ready_while_its_events_can_move(
     address = until(lambda: address_in(errors.read_text()), "the address of health")
     until(lambda: ask(address, "/readyz")[0] == 200, "readiness")
     assert ask(address, "/healthz/startup")[0] == 200
-    command = [sys.executable, "-m", "meshfold.mesh", "node", "health", "--health-listen", address]
+    command = [sys.executable, "-m", "meshfold", "node", "health", "--health-listen", address]
     assert subprocess.run(command, check=False, capture_output=True).returncode == 0
     assert mesh.server is not None
     os.kill(mesh.server.pid, signal.SIGKILL)

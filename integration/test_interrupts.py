@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 from machines import RUN_S, Machine, wait_for
-from meshfold.mesh.up.stale_state import remove_stale
+from meshfold.ops.demo.stale_state import remove_stale
 
 pytestmark = pytest.mark.soak
 
@@ -88,9 +88,7 @@ def test_process_1_of_the_image_obeys_a_sigterm_that_arrives_before_python_start
     dockerfile = (Path(__file__).parents[1] / "Dockerfile").read_text()
     *wrapper, _ = json.loads(dockerfile.partition("\nENTRYPOINT ")[2].splitlines()[0])
     signalled = ("bash", "-c", 'kill -TERM $$; exec "$@"', "-")
-    done = machine.run(
-        *as_process_1, *wrapper, *signalled, sys.executable, "-m", "meshfold.mesh", "--version"
-    )
+    done = machine.run(*as_process_1, *wrapper, *signalled, sys.executable, "-m", "meshfold", "--version")
     assert done.returncode == 128 + signal.SIGTERM
 
 
@@ -143,7 +141,7 @@ def test_on_a_terminal_the_view_is_drawn_and_ctrl_c_ends_it(machine: Machine) ->
     if pid == 0:
         os.chdir(machine.folder)
         os.environ.update(machine._environment(), COLUMNS="150", LINES="50", TERM="xterm")
-        os.execv(sys.executable, [sys.executable, "-m", "meshfold.mesh", "up"])
+        os.execv(sys.executable, [sys.executable, "-m", "meshfold", "up"])
     screen = bytearray()
 
     def drawn() -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from jaeger import JaegerServer, JaegerSpan
 from machines import Machine
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
 

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 from machines import RUN_S, Machine, wait_for
-from meshfold.mesh.apps.host_sampler import routes_of
-from meshfold.mesh.broker import find_server
+from meshfold.mesh.node.apps.host_sampler import routes_of
+from meshfold.mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from typing import Any
 import nats
 import pytest
 from machines import Machine, Server, wait_for
-from meshfold.mesh.apps.host_sampler import routes_of
+from meshfold.mesh.node.apps.host_sampler import routes_of
 from plain_server import write_pair
 
 pytestmark = pytest.mark.deploy

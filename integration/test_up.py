@@ -90,7 +90,7 @@ def test_a_second_terminal_finds_the_running_mesh(up: Callable[..., Any], until:
     watched = process.command("route", "watch", "edge/host/memory", "--count", "3", "--json")
     assert watched.returncode == 0, watched.stderr
     waiting = subprocess.Popen(
-        [sys.executable, "-m", "meshfold.mesh", "route", "watch", "edge/host/memory"],
+        [sys.executable, "-m", "meshfold", "route", "watch", "edge/host/memory"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env=process.environment,

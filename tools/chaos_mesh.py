@@ -17,15 +17,15 @@ from typing import Final
 from chaos_network import Network
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.cli import main
-from meshfold.mesh.config.find_mesh import find_mesh
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
-from meshfold.mesh.enrolment.init_mesh import init_mesh
-from meshfold.mesh.enrolment.invites import Invites
-from meshfold.mesh.enrolment.join_client import join
-from meshfold.mesh.enrolment.local_enrolment import operator_of
+from meshfold.mesh.member.config.find_mesh import find_mesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
+from meshfold.mesh.member.enrolment.init_mesh import init_mesh
+from meshfold.mesh.member.enrolment.invites import Invites
+from meshfold.mesh.member.enrolment.join_client import join
+from meshfold.mesh.member.enrolment.local_enrolment import operator_of
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.voter.voter_admin import VoterAdmin
+from meshfold.ops.cli import main
 from meshfold.security import AT_ONCE, Capability, Grant
 
 #: How long anything may take before the run fails.

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import cast
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.mesh.broker.jwt import BrokerAccounts
-from meshfold.mesh.broker.server import EmbeddedServer
-from meshfold.mesh.deploy.systemd import CLUSTER_OPTIONS
+from meshfold.mesh.transport.broker.jwt import BrokerAccounts
+from meshfold.mesh.transport.broker.server import EmbeddedServer
+from meshfold.ops.deploy.systemd import CLUSTER_OPTIONS
 
 
 class _End(asyncio.Protocol):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from meshfold.mesh.config import json_schema
+from meshfold.mesh.member.config import json_schema
 
 ROOT = Path(__file__).resolve().parent.parent
 VALUES = Path("helm/meshfold/values.yaml")

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import typer
-from meshfold.mesh.cli.app import app
+from meshfold.ops.cli.app import app
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/commands.md"
 NOTE = "<!-- Generated from the help of the commands by tools/commands.py: change that instead. -->"
 INTRODUCTION = """# Commands
 
-All commands belong to the program `meshfold`. You can also run it as `python -m meshfold.mesh`.
+All commands belong to the program `meshfold`. You can also run it as `python -m meshfold`.
 
 With `--json`, a command prints one JSON document on stdout. Messages and logs go to stderr.
 

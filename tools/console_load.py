@@ -20,8 +20,8 @@ from pathlib import Path
 import psutil
 from meshfold.core import Schema, route
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.mesh.cli.console.survey import WATCH_S
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.console.survey import WATCH_S
 from playwright.async_api import Page
 from screenshots import WAIT_MS, chromium, visit
 
@@ -94,7 +94,7 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, dict[s
         await fill(stack, stack.enter_context(LocalMesh(folder / "state")), options)
         say("starting the console")
         ui = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "meshfold.mesh", "ui", "--json", stdout=asyncio.subprocess.PIPE
+            sys.executable, "-m", "meshfold", "ui", "--json", stdout=asyncio.subprocess.PIPE
         )
         stack.push_async_callback(ui.wait)
         stack.callback(ui.terminate)

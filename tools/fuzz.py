@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(ROOT / "security" / "tests"), str(ROOT / "core" / "tests"), str(ROOT / "mesh" / "tests")]
+sys.path[:0] = [str(ROOT / folder) for folder in ("security/tests", "core/tests", "ops/tests/support")]
 
 from core_fuzz_targets import CORE_TARGETS
 from fuzz_targets import TARGETS as SECURITY_TARGETS

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 VOTERS: Final = ("hub", "hub-2", "hub-3")
 MESHFOLD: Final = Path(sys.executable).parent / "meshfold"

@@ -26,7 +26,7 @@ from typing import Any, Final
 from meshfold.core import Event, Graph, MailboxDescriptor, Schema, field, mean, route, value
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, QueueConsumer
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
 
 __all__ = ("main", "run")
@@ -97,7 +97,7 @@ class Workers:
 
     def _start(self, name: str) -> None:
         processes = multiprocessing.get_context("forkserver")
-        processes.set_forkserver_preload(["meshfold.mesh.local", "meshfold.mesh.queues.queues"])
+        processes.set_forkserver_preload(["meshfold.mesh.node.local", "meshfold.mesh.work.queues.queues"])
         self._running[name] = processes.Process(target=work, args=(self._mode, name, self._context))
         self._running[name].start()
 

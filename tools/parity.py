@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCE, TARGET = ROOT / "docs/parity.toml", ROOT / "docs/parity.md"
 NAME = re.compile(r"test((?:_[mr]\d+)+)_")
 RUST = re.compile(r"#\[test\]\s+fn (test(?:_[mr]\d+)+_\w+)", re.MULTILINE)
-PLACES = ("core", "security", "consensus", "mesh", "integration", "examples")
+PLACES = ("core", "security", "consensus", "mesh", "ops", "integration", "examples")
 #: Marks of tests that may be skipped or may fail.
 DOUBTFUL = ("skip", "skipif", "xfail")
 TESTS_SHOWN_MAX = 3

@@ -19,11 +19,11 @@ from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import GrantDenied, NotLeader
 from meshfold.mesh import Node, sites
-from meshfold.mesh.broker import find_server
-from meshfold.mesh.cli.console.listener import listen_on
-from meshfold.mesh.cli.console.server import serve
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.mesh.transport.broker import find_server
+from meshfold.ops.console.listener import listen_on
+from meshfold.ops.console.server import serve
 
 #: The machine that each node pretends to run on.
 HOSTS = {

@@ -23,7 +23,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 NODE = """
 import sys
@@ -118,7 +118,7 @@ def main() -> None:
             if args.kind == "real":
                 found = real(mesh, args.nodes, args.routes, args.seconds)
             else:
-                sys.path.append(str(Path(__file__).parent.parent / "mesh" / "tests"))
+                sys.path.append(str(Path(__file__).parent.parent / "mesh" / "tests" / "support"))
                 simulate = importlib.import_module("idle_mesh").simulate
                 # The collector would examine all nodes, and its time would count for one of them.
                 gc.disable()

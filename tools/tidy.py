@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-ROOMS = ("core", "security", "consensus", "mesh")
-WITH_README = (*ROOMS, "native", "examples", "integration", "helm", "tools")
+ROOMS = ("core", "security", "consensus", "mesh", "ops")
+WITH_README = (*ROOMS, "native", "benchmarks", "examples", "integration", "helm", "tools")
 
 FILE_LINES_MAX = 800
 #: A function should fit on a screen. Its docstring does not count.

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from meshfold.mesh.bench import latency
-from meshfold.mesh.bench.failover import run_failover
+
+from benchmarks import latency
+from benchmarks.failover import run_failover
 
 
 @pytest.mark.slow

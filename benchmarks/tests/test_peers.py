@@ -1,4 +1,4 @@
-"""`meshfold bench --peers`: who is compared with what, and who is not there; figures with a limit."""
+"""`python -m benchmarks --peers`: who is compared with what, and who is not there; figures with a limit."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from meshfold.mesh.bench.growth import GROWTH_FIGURES
-from meshfold.mesh.bench.local import LOCAL_CASES
-from meshfold.mesh.bench.operators import OPERATOR_CASES
-from meshfold.mesh.bench.peers import with_peers
-from meshfold.mesh.bench.reference import Case, Figure, run_figures
+
+from benchmarks.growth import GROWTH_FIGURES
+from benchmarks.local import LOCAL_CASES
+from benchmarks.operators import OPERATOR_CASES
+from benchmarks.peers import with_peers
+from benchmarks.reference import Case, Figure, run_figures
 
 CASES = (*LOCAL_CASES, *OPERATOR_CASES)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from meshfold.core import Action, Graph, Schema, mean, route
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
 
 readings = route("hub", "kiln", "celsius", schema=Schema.float())

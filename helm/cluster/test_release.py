@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.broker import find_server
+from meshfold.mesh.transport.broker import find_server
 from one_node_cluster import NODE, WAIT_S, Cluster, eventually, run
 
 pytestmark = pytest.mark.timeout(3 * WAIT_S)

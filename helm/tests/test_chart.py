@@ -188,7 +188,7 @@ def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: Char
 
 @pytest.mark.parametrize("name", SETS)
 def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Path, name: str) -> None:
-    from meshfold.mesh.config import load_settings
+    from meshfold.mesh.member.config import load_settings
 
     objects = chart.render(SETS[name])
     file = tmp_path / "meshfold.toml"
@@ -203,8 +203,8 @@ def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Pat
 
 @pytest.mark.parametrize("voters", [1, 5])
 def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Path, voters: int) -> None:
-    from meshfold.mesh.broker import server
-    from meshfold.mesh.enrolment import AuthorityFolder, RootLock
+    from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
+    from meshfold.mesh.transport.broker import server
 
     objects = chart.render(merged(BUNDLED, {"voters": {"replicas": voters}}))
     text = objects["ConfigMap", f"{RELEASE}-meshfold-nats"]["data"]["nats-server.conf"]
@@ -220,7 +220,7 @@ def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Pat
 
 def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) -> None:
     import msgspec
-    from meshfold.mesh.deploy.kubernetes.plan import Plan
+    from meshfold.ops.deploy.kubernetes.plan import Plan
 
     objects = chart.render(FULL)
     raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh"]["data"]["plan"])

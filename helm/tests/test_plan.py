@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshfold.mesh.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
+from meshfold.ops.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
 
 DAY_MS = 86_400_000
 

@@ -108,7 +108,7 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
 ) -> None:
     """`init`, `invite`, `join` and `node run` lead to the same encrypted routes as `up`."""
     from docker_mesh import ContainerMesh
-    from meshfold.mesh.apps.host_sampler import routes_of
+    from meshfold.mesh.node.apps.host_sampler import routes_of
 
     routes = routes_of("edge")
     mesh = ContainerMesh(engine)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import commands
 import typer
-from meshfold.mesh.cli.app import app
+from meshfold.ops.cli.app import app
 
 
 def test_the_page_is_what_the_help_of_the_commands_says() -> None:

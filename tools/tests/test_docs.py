@@ -27,7 +27,7 @@ from types import CodeType, ModuleType, UnionType
 from typing import Any, get_origin, is_typeddict
 
 import pytest
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FENCE = re.compile(

@@ -6,7 +6,15 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("core/tests", "security/tests", "consensus/tests", "mesh/tests", "tools/tests", "integration")
+FOLDERS = (
+    "core/tests",
+    "security/tests",
+    "consensus/tests",
+    "mesh/tests",
+    "ops/tests",
+    "tools/tests",
+    "integration",
+)
 
 
 def known_tests() -> set[str]:

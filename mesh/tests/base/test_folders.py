@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh import folders
-from meshfold.mesh.folders import state_folder
+from meshfold.mesh.base import folders
+from meshfold.mesh.base.folders import state_folder
 
 #: No user of this machine.
 STRANGER = 54_321

@@ -17,10 +17,10 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.local_enrolment import local_identity
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.local_enrolment import local_identity
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import (
     Capability,
     Grant,

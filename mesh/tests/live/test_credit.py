@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.bridge.credit_receiver import HEARTBEATS_MISSED_MAX, READERS_MAX, RemoteCredit
-from meshfold.mesh.bridge.credit_sender import CreditSender
-from meshfold.mesh.records import Credit, decode, encode
+from meshfold.mesh.live.credit_receiver import HEARTBEATS_MISSED_MAX, READERS_MAX, RemoteCredit
+from meshfold.mesh.live.credit_sender import CreditSender
+from meshfold.mesh.protocol.records import Credit, decode, encode
 
 NUMBERS = route("edge", "pump", "count", schema=Schema.int())
 ME, LIFE = b"producer", b"incarnat"

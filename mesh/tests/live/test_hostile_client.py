@@ -12,8 +12,8 @@ import nats
 import pytest
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import Login
 from open_broker import wide_open
 from waiting import until

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import TooLarge, WiringError
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
 from open_broker import wide_open

@@ -6,7 +6,7 @@ import random
 
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from sealed_routes import WAIT_S, delivered, lost
 from waiting import until
 

@@ -27,9 +27,9 @@ from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold.core.payloads.sources import chunk_of
 from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
-from meshfold.mesh.durable.messages import chunk_id
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.payloads.messages import ChunkQuery
+from meshfold.mesh.live.payloads.messages import ChunkQuery
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store.messages import chunk_id
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
 from storing import restart_server
 from waiting import WAIT_S, until
@@ -234,7 +234,7 @@ async def from_store(node: Node, r: Route[bytes] = SCANS) -> Event[bytes]:
 async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.payloads.client.ASK_S", 0.2)
+    monkeypatch.setattr("meshfold.mesh.live.payloads.client.ASK_S", 0.2)
     monkeypatch.setattr("meshfold.mesh.voter.store.keeper.SETTLE_S", WAIT_S)
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:

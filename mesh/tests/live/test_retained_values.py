@@ -10,11 +10,11 @@ import pytest
 from meshfold.core import Action, Event, Route, Schema, Taint, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
-from meshfold.mesh.bridge.catch_up import INCARNATIONS_MAX, Producer
-from meshfold.mesh.bridge.retained_client import Retained, RetainedClient
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.flow_totals import refetched_text, totals_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.live.catch_up import INCARNATIONS_MAX, Producer
+from meshfold.mesh.live.retained_client import Retained, RetainedClient
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import refetched_text, totals_of
 from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import until
 
@@ -108,7 +108,7 @@ async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
 async def test_a_durable_route_sends_its_first_events_before_a_waiting_reader_asks(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.node.discovery.ASK_S", WAIT_S)
+    monkeypatch.setattr("meshfold.mesh.presence.discovery.ASK_S", WAIT_S)
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         bridge: Any = panel.read(STATE)
         await until(lambda: hub.session.runtime.directory.users("d", STATE.address))

@@ -11,7 +11,7 @@ import pytest
 from meshfold.core import Event, Route, Schema, route
 from meshfold.core.errors import PayloadGone, SchemaMismatch
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from waiting import until
 
 WAIT_S = 20.0

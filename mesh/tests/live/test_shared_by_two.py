@@ -7,8 +7,8 @@ import time
 
 from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
 from waiting import POLL_S, until
 

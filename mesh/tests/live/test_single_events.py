@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from meshfold.core import Schema, route
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from waiting import WAIT_S, until
 
 FLOW = route("edge", "line", "flow", schema=Schema.int())

@@ -16,9 +16,9 @@ from meshfold.core.flow.mailbox import MailboxDescriptor
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.bridge.outgoing import TAP_EVENTS_MAX
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.records import Credit
+from meshfold.mesh.live.outgoing import TAP_EVENTS_MAX
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.records import Credit
 from waiting import until
 
 WAIT_S = 30.0

@@ -13,12 +13,12 @@ from lying import command
 from meshfold.core import Address, Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
 from meshfold.core.model.registry import Action
-from meshfold.mesh.cli import app as cli
-from meshfold.mesh.enrolment import attenuate_from
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import attenuate_from
+from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.graph_queries import GrantedSight
-from meshfold.mesh.runtime.route_claims import RouteUse
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.cli import app as cli
 from meshfold.security import Grant, StartRecord, read_audit
 from sealed_routes import signed
 from waiting import until

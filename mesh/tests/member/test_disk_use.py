@@ -17,8 +17,8 @@ from meshfold.consensus import Fence
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.files import FileWriter
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.base.files import FileWriter
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import NodeKeys
 from sealed_routes import VAULT, signed
 from voting import NAMES, WAIT_S, Voters
@@ -161,7 +161,7 @@ def test_of_one_file_the_newest_content_is_written_and_a_failure_is_told(tmp_pat
 async def test_a_file_that_could_not_be_written_is_written_when_the_disk_is_well_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.files.RETRY_S", 0.01)
+    monkeypatch.setattr("meshfold.mesh.base.files.RETRY_S", 0.01)
     told = list[bool]()
     writer = FileWriter(lambda path, error: told.append(error is None))
     folder = tmp_path / "away"

@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from enrolling import LOCK, Mesh
 from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout
 from meshfold.core.ports import Message
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.enrolment.join_client import join_over
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold.mesh.member.enrolment.join_client import join_over
 from meshfold.security import NodeKeys
 from meshfold.security.join import (
     REQUEST_DOMAIN,

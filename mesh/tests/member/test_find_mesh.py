@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.context import Context
+from meshfold.mesh.member.context import Context
 
 
 def running(

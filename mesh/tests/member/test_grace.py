@@ -11,8 +11,8 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import credentials
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport.login import jwt_expiry_s
 from separate_folders import founded
 from waiting import WAIT_S, until
@@ -24,7 +24,7 @@ SECRET = route("edge", "line", "secret", schema=Schema.int())
 async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.node.voter_watch.POLICY_LATE_MS", 0)
+    monkeypatch.setattr("meshfold.mesh.presence.voter_watch.POLICY_LATE_MS", 0)
     monkeypatch.setattr(credentials, "RESUME_S", 0.1)
     async with founded(tmp_path, "hub") as machines:
 

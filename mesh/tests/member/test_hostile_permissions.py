@@ -14,11 +14,11 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, KeyMissing, TransportClosed
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.broker.jwt import mint_user
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport.broker import Permissions
+from meshfold.mesh.transport.broker.jwt import mint_user
 from sealed_routes import signed
 from waiting import until
 

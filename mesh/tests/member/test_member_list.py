@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.node.member_subscriber import MemberSubscriber
-from meshfold.mesh.runtime.member_list import Changes, Entry, MemberList
+from meshfold.mesh.member.member_list import Changes, Entry, MemberList
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence.member_subscriber import MemberSubscriber
 from waiting import until
 
 WAIT_S = 30.0
@@ -20,7 +20,7 @@ WAIT_S = 30.0
 def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.runtime.member_list.PAGE_MAX", 3)
+    monkeypatch.setattr("meshfold.mesh.member.member_list.PAGE_MAX", 3)
     chance, voters, copy = random.Random(1), (MemberList(), MemberList()), MemberList()
     sent: list[Changes] = []
     for step in range(2000):

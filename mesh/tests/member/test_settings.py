@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.config import configured_login, json_schema, load_settings, nats_context
+from meshfold.mesh.member.config import configured_login, json_schema, load_settings, nats_context
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ import pytest
 from meshfold.core import Action, Event, Schema, count, route
 from meshfold.core.errors import ConfigError, GrantDenied, SchemaMismatch, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Grant
 from waiting import until
 

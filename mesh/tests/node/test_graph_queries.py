@@ -9,9 +9,9 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
 from meshfold.core.query import Answer
-from meshfold.mesh.cli.ask_all import ask_status
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node.graph_queries import GRAPH_COMMANDS
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.cli.ask_all import ask_status
 from meshfold.security import Identity
 from msgspec import convert
 from waiting import until

@@ -21,8 +21,8 @@ from meshfold.core.actors.spec import Crossing
 from meshfold.core.errors import GrantDenied, SchemaMismatch, WiringError, WouldBlock
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh import Node, NodePlacement
-from meshfold.mesh.durable import window
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store import window
 from random_networks import EVENTS, build, certain, reference, shapes_of
 from sample_actors import unexplained
 
@@ -49,7 +49,7 @@ def two_nodes(folders: pytest.TempPathFactory) -> Generator[Nodes]:
         with LocalMesh(folder / "state") as mesh, mesh.node("hub"):
             with mesh.node("desk"):
                 pass
-            line = "-m meshfold.mesh grant issue desk edge/> --action OWN"
+            line = "-m meshfold grant issue desk edge/> --action OWN"
             subprocess.run([sys.executable, *line.split()], check=True, stdout=subprocess.DEVNULL)
             with mesh.node("edge") as edge, mesh.node("desk") as desk:
                 yield edge, desk

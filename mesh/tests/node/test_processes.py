@@ -17,13 +17,13 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, TransportClosed, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.config.nats_login import nats_context_exists
-from meshfold.mesh.context import Context, contexts_dir
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.invites import Invites
-from meshfold.mesh.enrolment.join_client import join
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.config.nats_login import nats_context_exists
+from meshfold.mesh.member.context import Context, contexts_dir
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.invites import Invites
+from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.mesh.node import credentials
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Identity
 
 WAIT_S = 30.0
@@ -160,7 +160,7 @@ async def test_node_run_waits_for_its_server_as_long_as_it_is_told(mesh: LocalMe
     run = (
         sys.executable,
         "-m",
-        "meshfold.mesh",
+        "meshfold",
         "node",
         "run",
         "--dir",

@@ -9,9 +9,9 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, GrantRevoked
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
 from sealed_routes import READING, delivered, signed

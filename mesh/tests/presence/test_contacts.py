@@ -9,11 +9,11 @@ import pytest
 from lying import WAIT_S, command
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied
-from meshfold.mesh.bridge.catch_up import Producer
-from meshfold.mesh.bridge.incoming import QUIET_BEATS
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.node.contacts import RECIPIENTS_MAX
-from meshfold.mesh.runtime.route_claims import RouteUse
+from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.live.incoming import QUIET_BEATS
+from meshfold.mesh.member.route_claims import RouteUse
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence.contacts import RECIPIENTS_MAX
 from waiting import POLL_S, until
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.int())

@@ -12,9 +12,9 @@ from lying import checkpoint
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Message
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.node.heartbeat_stream import PULSE, SIGN_MS, StreamReader, StreamWriter
-from meshfold.mesh.records import Heartbeat
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence.heartbeat_stream import PULSE, SIGN_MS, StreamReader, StreamWriter
+from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import CLOCK_MS_MAX
 from msgspec import structs
 from waiting import WAIT_S, until

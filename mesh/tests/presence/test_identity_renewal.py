@@ -12,12 +12,12 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
-from meshfold.mesh.enrolment import MemberFolder
-from meshfold.mesh.enrolment.grant_files import read_identity
-from meshfold.mesh.enrolment.local_enrolment import IDENTITY_MS
-from meshfold.mesh.files import write_private
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.enrolment import MemberFolder
+from meshfold.mesh.member.enrolment.grant_files import read_identity
+from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.rpc.sealed_messages import Introduced
 from meshfold.mesh.transport.login import jwt_expiry_s
 from meshfold.mesh.voter.credential_renewal import Renewed
@@ -69,7 +69,7 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
 async def test_a_voters_own_grant_is_given_again_before_it_ends(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
+    monkeypatch.setattr("meshfold.mesh.member.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
     async with mesh.node("hub") as hub:
         (known,) = hub._enrolment.grants
         answer = await hub.session.credentials._ask_keys(WAIT_S)

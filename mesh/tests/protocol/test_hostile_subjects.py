@@ -7,7 +7,7 @@ import random
 import pytest
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.protocol.subjects import Subjects
 
 VARIANTS = 100
 SUBJECTS = Subjects(b"c" * 16)

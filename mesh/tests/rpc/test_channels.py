@@ -10,7 +10,7 @@ from meshfold.core import Route
 from meshfold.core.errors import TransportTimeout
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler, Subscribed
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.rpc.write_server import QUICK_MIN
 from meshfold.security import Capability
 from meshfold.security.channel import REQUEST

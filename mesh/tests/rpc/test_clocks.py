@@ -9,11 +9,11 @@ import pytest
 from arriving import LEVEL, arrives
 from meshfold.core import ManualClock
 from meshfold.mesh import Node
-from meshfold.mesh.cli.mesh_checks import MeshState, clock_check
-from meshfold.mesh.clock_offset import ahead_ms, offset_text
-from meshfold.mesh.clocks import LEAD_MS_MAX, HybridClock
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.base.clock_offset import ahead_ms, offset_text
+from meshfold.mesh.base.clocks import LEAD_MS_MAX, HybridClock
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.policy_rules import ENDED_MS
+from meshfold.ops.cli.mesh_checks import MeshState, clock_check
 from meshfold.security import CLOCK_MS_MAX
 from sealed_routes import FLOW, READING, signed
 from voting import NAMES, WAIT_S, Voters
@@ -101,8 +101,8 @@ async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
 async def test_members_go_on_while_the_clock_of_their_voter_is_wrong(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.runtime.policy_sync.POLICY_LATE_MS", 0)
-    monkeypatch.setattr("meshfold.mesh.runtime.policy_sync.TICK_S", 0.01)
+    monkeypatch.setattr("meshfold.mesh.member.policy_sync.POLICY_LATE_MS", 0)
+    monkeypatch.setattr("meshfold.mesh.member.policy_sync.TICK_S", 0.01)
     start_with(monkeypatch, (3600,))
     async with mesh.node("hub"), mesh.node("edge") as edge:
         # What it tells everyone is refused; asked, it says that the policy is still the same.

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, WiringError
 from meshfold.core.ports import Change
-from meshfold.mesh.cli import app as cli
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.records import VALUE_BYTES_MAX
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc import control_log
 from meshfold.mesh.rpc.voter_client import Prove
 from meshfold.mesh.voter import log_handlers
+from meshfold.ops.cli import app as cli
 
 WAIT_S = 60.0
 

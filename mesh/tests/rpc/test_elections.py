@@ -16,8 +16,8 @@ from meshfold.consensus import Fence, Lease, Token, election_address
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
 
 WAIT_S = 60.0

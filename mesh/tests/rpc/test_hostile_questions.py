@@ -9,11 +9,11 @@ import pytest
 from lying import WAIT_S, Liar, command
 from meshfold.core.errors import GrantRevoked, WiringError
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
-from meshfold.mesh.records import Query, encode
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.records import Query, encode
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.sealed_messages import seal_message
-from meshfold.mesh.subjects import GROUP
 from meshfold.security.allowance import Allowance
 from open_broker import wide_open
 from waiting import until

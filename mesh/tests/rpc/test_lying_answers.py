@@ -10,12 +10,12 @@ from lying import WAIT_S, Liar, command
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh import Node
-from meshfold.mesh.apps.runner import reader
-from meshfold.mesh.cli.groups import problems_of
-from meshfold.mesh.cli.support import emit
-from meshfold.mesh.cli.trace import tree
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.apps.runner import reader
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.rpc.answer_checks import CAUSES_DEPTH_MAX, FORMS
+from meshfold.ops.cli.groups import problems_of
+from meshfold.ops.cli.support import emit
+from meshfold.ops.cli.trace import tree
 from waiting import until
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))

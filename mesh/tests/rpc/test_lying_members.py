@@ -12,9 +12,9 @@ from lying import WAIT_S, Liar, checkpoint, command
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment.member_folder import MemberFolder
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.records import Heartbeat
+from meshfold.mesh.member.enrolment.member_folder import MemberFolder
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import Identity
 from msgspec import structs
 from waiting import until

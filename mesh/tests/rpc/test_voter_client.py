@@ -9,12 +9,12 @@ from typing import Any, cast
 
 import pytest
 from meshfold.core.errors import GrantDenied, MeshfoldError, NoQuorum, NotLeader
-from meshfold.mesh import records
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol import records
 from meshfold.mesh.rpc import voter_client as asking
 from meshfold.mesh.rpc.requester import Requester, _remote_error
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
 
 WAIT_S = 60.0
 Answer = Callable[[], Awaitable[dict[str, Any]]]

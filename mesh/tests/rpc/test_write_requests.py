@@ -26,12 +26,12 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.cli import app as cli
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.records import Write
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.records import Write
 from meshfold.mesh.rpc.write_client import OWNER_SHARE
 from meshfold.mesh.rpc.write_server import WriteServer
+from meshfold.ops.cli import app as cli
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
 from open_broker import wide_open
 from waiting import until

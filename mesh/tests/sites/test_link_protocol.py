@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from linking import MARKER, SECRET, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
-from meshfold.mesh.durable.position import Seen
+from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites import Budget, Rules
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.messages import (
@@ -25,7 +25,7 @@ from meshfold.mesh.sites.messages import (
     decode,
     encode,
 )
-from meshfold.mesh.sites.names import METADATA
+from meshfold.mesh.store.position import Seen
 from meshfold.security.tunnel import check_statement, link_id
 
 SEEDS = [

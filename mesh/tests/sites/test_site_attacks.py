@@ -13,10 +13,10 @@ from linking import RULES, arrivals, end, folder_of, pair, site
 from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
-from meshfold.mesh.lineage import unknown_event
+from meshfold.mesh.protocol.lineage import unknown_event
+from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.sites import link as link_module
 from meshfold.mesh.sites.messages import Ask
-from meshfold.mesh.sites.names import mirror_of
 from meshfold.mesh.sites.queries import SiteQueries
 from meshfold.security import Capability
 from storing import COUNTS, READING, collect, eventually, grant, store, values

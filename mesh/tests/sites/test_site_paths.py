@@ -30,16 +30,16 @@ from linking import (
 )
 from meshfold.core.ports import Message
 from meshfold.mesh import sites
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.durable.messages import Checked
-from meshfold.mesh.enrolment.link_grants import carries, is_link_grant
-from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment.link_grants import carries, is_link_grant
+from meshfold.mesh.member.enrolment.local_enrolment import GRANT_MS
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.link import SUBJECTS_DENIED
+from meshfold.mesh.store.messages import Checked
 from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.voter.store.ledger import Ledger
 from separate_folders import founded
 from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values

@@ -36,22 +36,23 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action, Taint
 from meshfold.mesh import Node, sites
-from meshfold.mesh.cli.trace import find_spans
-from meshfold.mesh.context import Context
-from meshfold.mesh.durable import Retention
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.durable.writer import CONFIRM_S
-from meshfold.mesh.enrolment.link_grants import carries
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment.link_grants import carries
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.site_names import mirror_of
+from meshfold.mesh.protocol.vouchers import OpenVoucher, Vouch
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.merge_rules import Written, merge
 from meshfold.mesh.sites.messages import Parcel, encode
 from meshfold.mesh.sites.mirror import wrap
-from meshfold.mesh.sites.names import mirror_of
-from meshfold.mesh.sites.vouchers import OpenVoucher, Vouch, Vouchers
+from meshfold.mesh.sites.vouchers import Vouchers
+from meshfold.mesh.store import Retention
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.store.writer import CONFIRM_S
 from meshfold.mesh.telemetry import TelemetrySettings
+from meshfold.ops.cli.trace import find_spans
 from meshfold.security.recipient import Recipient
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, restart_server, store, values
 from waiting import WAIT_S

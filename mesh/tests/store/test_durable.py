@@ -6,18 +6,16 @@ import asyncio
 import os
 import threading
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bench.durable import DURABLE_FIGURES, durable_cases
-from meshfold.mesh.durable import Origin, Position, Retention, Sections
-from meshfold.mesh.durable.messages import Acknowledge, to_document
-from meshfold.mesh.enrolment.link_grants import link_capabilities
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment.link_grants import link_capabilities
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store import Origin, Position, Retention, Sections
+from meshfold.mesh.store.messages import Acknowledge, to_document
 from meshfold.security import Capability
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
 from waiting import WAIT_S
@@ -217,14 +215,6 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
             await edge.share(BLOBS, contract="at_least_once", keep_bytes=2**50).ready(WAIT_S)
 
 
-@pytest.mark.slow
-def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
-    for case in durable_cases(peers=True):
-        assert all(run(10) > 0 for run in (case.run, *case.peers.values()))
-    assert DURABLE_FIGURES[0].run(True) > 0
-
-
 async def test_only_a_link_that_carries_the_route_can_report_events_as_replicated(mesh: LocalMesh) -> None:
     mesh.grant("link-blind", Capability(Action.META_READ, ">"))
     mesh.grant("link-oslo", *link_capabilities("0" * 32, [COUNTS.address], (), blind=True)[0])
@@ -251,9 +241,9 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
     own, disk = route("hub", "line", "own", schema=Schema.int()), threading.Event()
     async with mesh.node("hub") as hub:
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
-        monkeypatch.setattr("meshfold.mesh.durable.row_log.RowLog.record", lambda *_: None)
+        monkeypatch.setattr("meshfold.mesh.store.row_log.RowLog.record", lambda *_: None)
         monkeypatch.setattr(
-            "meshfold.mesh.durable.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))
+            "meshfold.mesh.store.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))
         )
         hub.graph.publish(own, 1)
         patient = shared.reached("durable", WAIT_S)

@@ -22,14 +22,12 @@ from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnava
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Node
-from meshfold.mesh.bench.cluster import clustered
-from meshfold.mesh.bench.takeover import takeover
-from meshfold.mesh.broker import server as embedded
-from meshfold.mesh.cli.store_check import inspect_store, judge_store
-from meshfold.mesh.durable import Retention, entry_reader, outgoing, writer
-from meshfold.mesh.durable.entry import LABEL_HEADER, Envelope, Label, pack
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store import Retention, entry_reader, outgoing, writer
+from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
+from meshfold.mesh.transport.broker import server as embedded
 from meshfold.mesh.voter.store import keeper, scrubber
+from meshfold.ops.cli.store_check import inspect_store, judge_store
 from open_broker import wide_open
 from plain_server import PlainServer
 from store_faults import MIB, api, confirmed, stream_shrinks
@@ -47,6 +45,9 @@ from storing import (
 )
 from voting import NAMES, Voters
 from waiting import WAIT_S
+
+from benchmarks.cluster import clustered
+from benchmarks.takeover import takeover
 
 SUMS = route("adder", "line", "sums", schema=Schema.int())
 ADDER = """
@@ -207,8 +208,8 @@ async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_di
 async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.durable.sender.VERIFY_S", 2 * WAIT_S)
-    monkeypatch.setattr("meshfold.mesh.durable.writer.IDLE_S", 2 * WAIT_S)
+    monkeypatch.setattr("meshfold.mesh.store.sender.VERIFY_S", 2 * WAIT_S)
+    monkeypatch.setattr("meshfold.mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
         own, log = route("hub", "line", "own", schema=Schema.int()), hub.session.durable.log
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
@@ -246,7 +247,7 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
         with monkeypatch.context() as full:
             write = Mock(side_effect=StoreUnavailable("the disk is full", because="full"))
-            full.setattr("meshfold.mesh.durable.local_store.LocalStore.write", write)
+            full.setattr("meshfold.mesh.store.local_store.LocalStore.write", write)
             hub.graph.publish(own, 1)
             await eventually(lambda: write.called)
             hub.graph.publish(own, 2)
@@ -532,7 +533,7 @@ def test_work_is_taken_over_while_the_leader_of_the_stream_dies(
 @pytest.mark.slow
 async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
     async def run(*words: str) -> Any:
-        command = sys.executable, "-m", "meshfold.mesh", *words, "--json"
+        command = sys.executable, "-m", "meshfold", *words, "--json"
         process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
         return json.loads((await process.communicate())[0])
 
@@ -703,7 +704,7 @@ async def test_a_stream_of_the_previous_version_learns_to_store_payloads(
         config = (await api(hub, "INFO"))["config"]
         assert "error" not in await api(hub, "UPDATE", **config | {"subjects": config["subjects"][:2]})
     # The index of a file above 8 GiB has several parts.
-    monkeypatch.setattr("meshfold.mesh.durable.payloads.CHUNK_BYTES", 20)
+    monkeypatch.setattr("meshfold.mesh.store.payloads.CHUNK_BYTES", 20)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await stores_a_payload(edge, hub, tmp_path)
 

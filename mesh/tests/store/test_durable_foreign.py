@@ -15,11 +15,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.durable import Retention, outgoing, writer
-from meshfold.mesh.durable.entry import LABEL_HEADER, Label
-from meshfold.mesh.durable.entry_reader import WINDOW_MESSAGES
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.subjects import Subjects
+from meshfold.mesh.store import Retention, outgoing, writer
+from meshfold.mesh.store.entry import LABEL_HEADER, Label
+from meshfold.mesh.store.entry_reader import WINDOW_MESSAGES
 from meshfold.mesh.transport.nats import NatsTransport
 from meshfold.mesh.voter.store import keeper, ledger
 from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of

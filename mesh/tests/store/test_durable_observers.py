@@ -11,8 +11,8 @@ import pytest
 from meshfold.core import Event, Schema, route, value
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.durable import committer, history, outgoing, stalls
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store import committer, history, outgoing, stalls
 from storing import COUNTS, collect, eventually, read_all, store, values
 from waiting import WAIT_S
 

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from meshfold.core import Graph
 from meshfold.core.errors import FrameRejected, StoreUnavailable
-from meshfold.mesh.cli.store_check import judge_store
-from meshfold.mesh.durable import Position, Retention, StoredBatch
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.durable.local_store import LocalStore, Totals
-from meshfold.mesh.durable.messages import Anchor
-from meshfold.mesh.durable.row_log import BLOCK_BYTES, Row
-from meshfold.mesh.durable.values import Values
+from meshfold.mesh.store import Position, Retention, StoredBatch
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.store.local_store import LocalStore, Totals
+from meshfold.mesh.store.messages import Anchor
+from meshfold.mesh.store.row_log import BLOCK_BYTES, Row
+from meshfold.mesh.store.values import Values
 from meshfold.mesh.voter.store.usage import SPANS_MAX, Usage
+from meshfold.ops.cli.store_check import judge_store
 from meshfold.security import NodeKeys
 from meshfold.security.stored import StoreCheckpoint
 from storing import BLOBS, COUNTS
@@ -66,7 +66,7 @@ async def after_a_crash(folder: Path) -> list[Row]:
 async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.durable.row_log.FILE_BYTES", 5 * BLOCK_BYTES)
+    monkeypatch.setattr("meshfold.mesh.store.row_log.FILE_BYTES", 5 * BLOCK_BYTES)
     (folder := tmp_path / "node").mkdir()
     chance, store, model = random.Random(seed), LocalStore(folder / "db"), list[Row]()
     for number in range(1, 41):

@@ -17,8 +17,8 @@ from typing import Any
 import nats
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from plain_server import PlainServer
 from waiting import until
 

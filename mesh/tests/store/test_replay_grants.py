@@ -10,7 +10,7 @@ from logins import authority_of
 from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Caveat, CaveatKind
 from storing import COUNTS, READING, collect, eventually, grant, store, values
 from waiting import WAIT_S

@@ -10,9 +10,9 @@ import pytest
 from lying import command
 from meshfold.core import Graph, Route, Schema, route, value
 from meshfold.mesh import Node
-from meshfold.mesh.cli import routes
-from meshfold.mesh.durable import Origin, Retention
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store import Origin, Retention
+from meshfold.ops.cli import routes
 from storing import COUNTS, collect, eventually, read_all, store, values
 from waiting import WAIT_S
 from working import LEASE_S, worker

@@ -9,8 +9,8 @@ from typing import Protocol
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.ports import Message, Transport
-from meshfold.mesh.broker import BrokerAccounts, EmbeddedServer, Permissions, mint_user
 from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions, mint_user
 from sim_broker import SimBroker
 
 __all__ = ("OPEN", "WAIT_S", "Broker", "NatsBroker", "SimulatedBroker", "arrived")

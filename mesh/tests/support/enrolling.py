@@ -6,13 +6,13 @@ import asyncio
 import time
 from pathlib import Path
 
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
-from meshfold.mesh.enrolment.invites import Admission, Invite, Invites
-from meshfold.mesh.enrolment.join_client import join_over
-from meshfold.mesh.enrolment.join_server import JoinServer
-from meshfold.mesh.enrolment.voter_state import VoterState
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
+from meshfold.mesh.member.enrolment.invites import Admission, Invite, Invites
+from meshfold.mesh.member.enrolment.join_client import join_over
+from meshfold.mesh.member.enrolment.join_server import JoinServer
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.security import Grant, Identity
 from meshfold.security.join import JoinToken
 from sim_broker import SimBroker

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import MemberFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import MemberFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.security import Grant

@@ -11,11 +11,11 @@ from unittest.mock import patch
 
 from meshfold.core import Graph, ManualClock
 from meshfold.core.ports import Message
-from meshfold.mesh.enrolment import AuthorityFolder, Enrolment
-from meshfold.mesh.enrolment.local_enrolment import capabilities_for
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.directory import HEARTBEAT_S
+from meshfold.mesh.member.enrolment import AuthorityFolder, Enrolment
+from meshfold.mesh.member.enrolment.local_enrolment import capabilities_for
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.node.session import Session
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.security import NodeKeys
 from meshfold.security.issuer import Issuer
@@ -90,10 +90,10 @@ async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, flo
 
     with (
         patch.multiple(
-            "meshfold.mesh.runtime.runtime", _create_transport=transport, SystemClock=lambda: clock
+            "meshfold.mesh.member.runtime", _create_transport=transport, SystemClock=lambda: clock
         ),
         # What runs by the real clock would count more often the slower this machine is.
-        patch("meshfold.mesh.node.heartbeats.HEARTBEAT_S", DAY_MS),
+        patch("meshfold.mesh.presence.heartbeats.HEARTBEAT_S", DAY_MS),
         patch("meshfold.mesh.voter.key_handlers.HEARTBEAT_MS", DAY_MS),
     ):
         async with mesh.node("hub") as hub:

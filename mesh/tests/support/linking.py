@@ -20,15 +20,15 @@ from meshfold.core.errors import (
     FrameRejected,
 )
 from meshfold.mesh import Node, sites
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.broker.server import find_server, guarded
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.journal import Journal
 from meshfold.mesh.sites.messages import Parcel
 from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport.broker import Permissions
+from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.security import NodeKeys
 from meshfold.security.tunnel import Card, Tunnel
 from storing import COUNTS, POLL_S, collect, eventually
@@ -215,7 +215,7 @@ async def arrivals(mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, **option
 
 async def command(mesh: LocalMesh | Path, *words: str) -> asyncio.subprocess.Process:
     context = str(mesh) if isinstance(mesh, Path) else mesh.name
-    line = guarded(sys.executable, "-m", "meshfold.mesh", "link", *words, "--json", "--context", context)
+    line = guarded(sys.executable, "-m", "meshfold", "link", *words, "--json", "--context", context)
     return await asyncio.create_subprocess_exec(*line, stdout=asyncio.subprocess.PIPE)
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 from meshfold.core import Schema, route
 from meshfold.core.errors import TransportClosed
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.enrolment.invites import Invites
-from meshfold.mesh.enrolment.join_client import join
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold.mesh.member.enrolment.invites import Invites
+from meshfold.mesh.member.enrolment.join_client import join
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import Login, NatsTransport
 
 WAIT_S = 30.0

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 from meshfold.core import Route
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.records import Checkpoint, Heartbeat
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
 
 __all__ = ("WAIT_S", "Done", "Liar", "checkpoint", "command")
 
@@ -39,7 +39,7 @@ async def command(mesh: LocalMesh, *words: str) -> Done:
     """Run a `meshfold` command of the operator's, in a process of its own."""
     assert mesh.context is not None
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "meshfold.mesh", *words, "--context", str(mesh.context.path)),
+        *(sys.executable, "-m", "meshfold", *words, "--context", str(mesh.context.path)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport.broker import Permissions
 
 
 def wide_open(mesh: LocalMesh) -> NatsTransport:

@@ -12,7 +12,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from meshfold.mesh.broker import find_server, guarded
+from meshfold.mesh.transport.broker import find_server, guarded
 
 
 class PlainServer:

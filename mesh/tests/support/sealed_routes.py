@@ -8,8 +8,8 @@ from typing import Any
 from meshfold.core import Schema, route
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Grant
 
 WAIT_S = 30.0

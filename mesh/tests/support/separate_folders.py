@@ -9,14 +9,14 @@ from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
 
 from meshfold.mesh import Node
-from meshfold.mesh.broker import EmbeddedServer
-from meshfold.mesh.config.find_mesh import find_mesh
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import AuthorityFolder, RootLock, capabilities_for
-from meshfold.mesh.enrolment.init_mesh import init_mesh
-from meshfold.mesh.enrolment.invites import Invites
-from meshfold.mesh.enrolment.join_client import join
-from meshfold.mesh.enrolment.local_enrolment import operator_of
+from meshfold.mesh.member.config.find_mesh import find_mesh
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock, capabilities_for
+from meshfold.mesh.member.enrolment.init_mesh import init_mesh
+from meshfold.mesh.member.enrolment.invites import Invites
+from meshfold.mesh.member.enrolment.join_client import join
+from meshfold.mesh.member.enrolment.local_enrolment import operator_of
+from meshfold.mesh.transport.broker import EmbeddedServer
 from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.security.join import JoinToken
 from voting import RunningNodes

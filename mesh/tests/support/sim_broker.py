@@ -18,7 +18,7 @@ from typing import Any
 
 from meshfold.core.errors import ConfigError, GrantDenied, TooLarge, TransportClosed, TransportTimeout
 from meshfold.core.ports import Message, MessageHandler, Subscribed, TransportEvent
-from meshfold.mesh.broker.jwt import Permissions
+from meshfold.mesh.transport.broker.jwt import Permissions
 from meshfold.mesh.transport.validation import check_headers, check_subject
 
 __all__ = ("SimBroker", "SimFaults", "SimTransport")

@@ -12,8 +12,8 @@ from typing import Any
 from meshfold.core import Event, Route, Schema, route
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
 from waiting import WAIT_S

@@ -11,8 +11,8 @@ from typing import TypeVar
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.raft_transport import raft_id
 from waiting import POLL_S

@@ -7,7 +7,7 @@ from typing import TypeVar
 from meshfold.core import Event, Route
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
 
 T = TypeVar("T")

@@ -11,8 +11,8 @@ from meshfold.core import Schema
 from meshfold.core.model.registry import Action
 from meshfold.core.writes import Shadow, WriteBinding
 from meshfold.mesh import Node
-from meshfold.mesh.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Caveat
 
 WAIT_S = 30.0

@@ -31,7 +31,7 @@ class _Wrong(SystemClock):
 def start_with(monkeypatch: pytest.MonkeyPatch, ahead_s: Iterable[int]) -> None:
     """Nodes that are entered from now on have clocks that are so far ahead, in this order; later ones are right."""
     offsets = iter(ahead_s)
-    monkeypatch.setattr("meshfold.mesh.runtime.runtime.SystemClock", lambda: _Wrong(next(offsets, 0)))
+    monkeypatch.setattr("meshfold.mesh.member.runtime.SystemClock", lambda: _Wrong(next(offsets, 0)))
 
 
 def set_clock(node: Node, ahead_s: int) -> None:

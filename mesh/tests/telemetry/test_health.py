@@ -19,7 +19,7 @@ import pytest
 from healthy_node import BRIDGE, WELL
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import CONNECTIONS_MAX, HealthServer, Page
 from meshfold.mesh.telemetry.metrics import SERIES_MAX, render
@@ -123,7 +123,7 @@ def test_openmetrics_links_a_route_to_a_trace() -> None:
 
 
 def test_the_guide_names_every_metric_and_no_other() -> None:
-    guide = (Path(__file__).parents[2] / "docs/guide/telemetry.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/guide/telemetry.md").read_text()
     families = text_string_to_metric_families(render([WELL]).decode())
     shown = {f"{family.name}_total" if family.type == "counter" else family.name for family in families}
     assert set(re.findall(r"meshfold_\w+", guide)) == shown

@@ -16,7 +16,7 @@ from healthy_node import WELL
 from meshfold.mesh.telemetry.metrics import render
 from prometheus_client.parser import text_string_to_metric_families
 
-FOLDER = Path(__file__).parents[2] / "helm/meshfold/monitoring"
+FOLDER = Path(__file__).parents[3] / "helm/meshfold/monitoring"
 ALERTS: list[dict[str, Any]] = [
     rule
     for group in yaml.safe_load((FOLDER / "alerts.yaml").read_text())["groups"]
@@ -114,7 +114,7 @@ FIRES = [
 
 
 def test_every_alert_has_a_test_and_an_entry_in_the_handbook() -> None:
-    handbook = (FOLDER.parents[2] / "docs/operate/alerts.md").read_text()
+    handbook = (FOLDER.parents[3] / "docs/operate/alerts.md").read_text()
     names = {rule["alert"] for rule in ALERTS}
     assert (
         names == {f"Meshfold{name}" for name, _, _ in FIRES} == set(re.findall(r"Meshfold[A-Z]\w+", handbook))

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from meshfold.core import Event, Graph, Schema, Tracing, event_span, route
 from meshfold.core.errors import ConfigError, GrantDenied
-from meshfold.mesh.local import LocalMesh
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.telemetry import Recorder, TelemetrySettings
 from otlp_sink import OtlpSink, Seen
 

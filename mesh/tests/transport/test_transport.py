@@ -10,7 +10,7 @@ import pytest
 from brokers import OPEN, WAIT_S, Broker, NatsBroker, SimulatedBroker, arrived
 from meshfold.core.errors import GrantDenied, TooLarge, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Message, Transport, TransportEvent
-from meshfold.mesh.broker import Permissions
+from meshfold.mesh.transport.broker import Permissions
 
 
 @pytest.fixture(params=["nats", "sim"])

@@ -17,8 +17,8 @@ from brokers import OPEN, WAIT_S, NatsBroker, arrived
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
-from meshfold.mesh.broker import BrokerAccounts, EmbeddedServer, Permissions
 from meshfold.mesh.transport import Login, NatsTransport, tls_context
+from meshfold.mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions
 from meshfold.mesh.transport.connection import Connection
 from plain_server import PlainServer, write_pair
 from waiting import until
@@ -185,7 +185,7 @@ async def test_a_renewed_login_with_wider_rights_is_in_force_at_once(broker: Nat
     rights = {"now": Permissions(pub=("a",), sub=("a", "_MF.w.>"))}
 
     def mint() -> str:
-        from meshfold.mesh.broker import mint_user
+        from meshfold.mesh.transport.broker import mint_user
 
         return mint_user(
             broker.account,
@@ -401,7 +401,7 @@ async def test_user_and_password_token_and_nkey_log_in(tmp_path: Path) -> None:
 
 
 async def test_a_creds_file_logs_in_and_what_is_none_is_refused(broker: NatsBroker, tmp_path: Path) -> None:
-    from meshfold.mesh.broker import mint_user
+    from meshfold.mesh.transport.broker import mint_user
 
     key = Ed25519PrivateKey.generate()
     jwt = mint_user(

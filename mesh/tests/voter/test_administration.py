@@ -16,11 +16,11 @@ from meshfold.core import Schema, SystemClock, route
 from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.runtime.audit_log import AuditLog
-from meshfold.mesh.runtime.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.audit_log import AuditLog
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, GrantBook, NodeKeys
 from waiting import until
 

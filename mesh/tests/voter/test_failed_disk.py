@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 import pytest
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 
 WAIT_S = 100.0
 COMMON = """

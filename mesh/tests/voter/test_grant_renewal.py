@@ -10,7 +10,7 @@ import pytest
 from expiring_grants import control_of, ended, guest_of, rotations
 from logins import authority_of, joined
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
 from meshfold.security import Grant
 from meshfold.security.grant_book import GRANTS_EACH_MAX

@@ -15,16 +15,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.broker.jwt import _sign, key_text, mint_user
-from meshfold.mesh.cli.mesh_checks import MeshState, login_check
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.enrolment.authority_folder import LOGIN_S_MAX
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
 from meshfold.mesh.node import Node, credentials
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport.broker import Permissions
+from meshfold.mesh.transport.broker.jwt import _sign, key_text, mint_user
 from meshfold.mesh.transport.connection import Connection
 from meshfold.mesh.transport.login import check_login, login_faults
+from meshfold.ops.cli.mesh_checks import MeshState, login_check
 from meshfold.security import Grant
 from waiting import until
 

@@ -9,9 +9,9 @@ from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.sealed_messages import seal_message
-from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.security.channel import REQUEST

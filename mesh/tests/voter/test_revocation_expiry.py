@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold.security import Grant
 from meshfold.security.policy_record import REVOKED_MAX

@@ -21,8 +21,8 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.runtime.policy_sync import WRAP_OVERLAP_S
+from meshfold.mesh.member.policy_sync import WRAP_OVERLAP_S
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Keyring
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.wrap_record import WrapRecord
@@ -89,7 +89,7 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
 async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.bridge.outgoing.REPORT_S", 0.0)
+    monkeypatch.setattr("meshfold.mesh.live.outgoing.REPORT_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         await hub.read(FLOW).ready(WAIT_S)
@@ -177,7 +177,7 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
 async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.runtime.pending_frames.AGE_MS_MAX", 60_000)
+    monkeypatch.setattr("meshfold.mesh.member.pending_frames.AGE_MS_MAX", 60_000)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as reader:
         sender: Any = edge.share(FLOW)
         bridge: Any = reader.read(FLOW)
@@ -219,7 +219,7 @@ async def test_a_route_that_is_shared_before_its_key_arrives_waits_for_it(
 async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.runtime.pending_frames.AGE_MS_MAX", 50)
+    monkeypatch.setattr("meshfold.mesh.member.pending_frames.AGE_MS_MAX", 50)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         async with mesh.node("outsider"):

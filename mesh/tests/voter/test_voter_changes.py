@@ -13,9 +13,9 @@ from meshfold.consensus import Command, Granted, RaftLog
 from meshfold.core import Action, Schema, route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, Fenced, FrameRejected, NoQuorum
-from meshfold.mesh.enrolment import AuthorityFolder, RootLock, local_identity
-from meshfold.mesh.enrolment.voter_state import VoterState
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock, local_identity
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.former_issuers import SERVED_KEY
 from meshfold.mesh.voter.rebuild import rebuild
 from meshfold.mesh.voter.voter_admin import VoterAdmin

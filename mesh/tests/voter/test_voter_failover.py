@@ -16,7 +16,7 @@ from meshfold.consensus import Fence
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from sealed_routes import signed
 from voting import NAMES, WAIT_S
 from waiting import until

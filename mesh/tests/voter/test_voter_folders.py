@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
-from meshfold.mesh.broker import EmbeddedServer
-from meshfold.mesh.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.enrolment.init_mesh import init_mesh
-from meshfold.mesh.enrolment.invites import Invites
-from meshfold.mesh.enrolment.join_client import join
+from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold.mesh.member.enrolment.init_mesh import init_mesh
+from meshfold.mesh.member.enrolment.invites import Invites
+from meshfold.mesh.member.enrolment.join_client import join
+from meshfold.mesh.transport.broker import EmbeddedServer
 from separate_folders import LOCK, founded
 from voting import NAMES, WAIT_S
 from waiting import until

@@ -12,9 +12,9 @@ from meshfold.core import MailboxDescriptor, Schema, route
 from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.lazy import LazyPayloadSource
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.queues.messages import LeaseQuery
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.telemetry.metrics import render
+from meshfold.mesh.work.queues.messages import LeaseQuery
 from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
@@ -27,7 +27,7 @@ POISON = route("line", "out", "poison", schema=Schema.int())
 @pytest.fixture(autouse=True)
 def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """No consumer counts as silent, however busy the machine is."""
-    monkeypatch.setattr("meshfold.mesh.queues.queue_task.SILENT_NS", 600 * 10**9)
+    monkeypatch.setattr("meshfold.mesh.work.queues.queue_task.SILENT_NS", 600 * 10**9)
 
 
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
@@ -122,7 +122,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
 
 async def meshfold_queue(*args: str, code: int = 0) -> str:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "meshfold.mesh", "queue", *args, stdout=asyncio.subprocess.PIPE
+        sys.executable, "-m", "meshfold", "queue", *args, stdout=asyncio.subprocess.PIPE
     )
     out, _ = await process.communicate()
     assert process.returncode == code

@@ -15,14 +15,14 @@ from meshfold.consensus import Lease
 from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.cli.causes import cause_lines, silent_in
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.journal import CHANGES_MAX
 from meshfold.mesh.work.records import TERM_COMMITS, commits_between, next_number
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
+from meshfold.ops.cli.causes import cause_lines, silent_in
 from meshfold.security import Capability
 from storing import eventually, grant, read_all, restart_server, values
 from voting import NAMES

@@ -11,11 +11,11 @@ from meshfold._native import batch_events, unpack_events
 from meshfold.consensus import Token
 from meshfold.core import Event, Graph, MailboxDescriptor, ManualClock, Route, Schema, mean, route, value
 from meshfold.core.errors import WiringError
-from meshfold.mesh.queues.messages import LeaseQuery, Outcome, SettleQuery
-from meshfold.mesh.queues.queue_task import QueueTask, queue_spec
-from meshfold.mesh.queues.settings import QueueSettings
 from meshfold.mesh.work.operators_task import Build, Wiring, singleton_spec
 from meshfold.mesh.work.placement import place
+from meshfold.mesh.work.queues.messages import LeaseQuery, Outcome, SettleQuery
+from meshfold.mesh.work.queues.queue_task import QueueTask, queue_spec
+from meshfold.mesh.work.queues.settings import QueueSettings
 from meshfold.mesh.work.records import JournalState, Record
 from meshfold.mesh.work.shuffle import Key, partitioned_specs
 from meshfold.mesh.work.task import TaskSpec

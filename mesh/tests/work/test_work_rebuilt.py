@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from meshfold.core import Action, Graph, MailboxDescriptor, Schema, route
-from meshfold.mesh.enrolment import RootLock
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.member.enrolment import RootLock
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.rebuild import rebuild
 from meshfold.security import Capability, Caveat, CaveatKind
 from separate_folders import LOCK, founded

@@ -1,6 +1,6 @@
-"""`python -m meshfold.mesh` is the same as `meshfold`."""
+"""`python -m meshfold` is the same as `meshfold`."""
 
-from meshfold.mesh.cli import main
+from meshfold.ops.cli import main
 
 __all__ = ()
 

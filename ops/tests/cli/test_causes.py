@@ -6,8 +6,8 @@ from typing import Any
 
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
-from meshfold.mesh.cli.causes import cause_lines, silent_in
-from meshfold.mesh.lineage import ASKS_MAX, EVENTS_MAX, LineageWalk, filter_causes
+from meshfold.mesh.protocol.lineage import ASKS_MAX, EVENTS_MAX, LineageWalk, filter_causes
+from meshfold.ops.cli.causes import cause_lines, silent_in
 
 load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name in ("load", "mean", "alarm"))
 

@@ -10,10 +10,10 @@ from killing import killed
 from lying import command
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
-from meshfold.mesh.cli.groups import problems_of
-from meshfold.mesh.cli.mesh_checks import task_checks
-from meshfold.mesh.durable.entry_reader import EntryReader
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold.ops.cli.groups import problems_of
+from meshfold.ops.cli.mesh_checks import task_checks
 from meshfold.security import Capability
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until

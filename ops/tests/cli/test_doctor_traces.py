@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 import pytest
-from meshfold.mesh.cli.checks import exporter_check, spans_check
+from meshfold.ops.cli.checks import exporter_check, spans_check
 
 
 def test_without_a_receiver_traces_are_off_and_that_is_fine() -> None:

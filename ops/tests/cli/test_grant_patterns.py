@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from meshfold.core import Action
 from meshfold.core.errors import WiringError
-from meshfold.mesh.cli.grants import pattern_of
+from meshfold.ops.cli.grants import pattern_of
 from meshfold.security.capability import check_pattern
 
 

@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.app import app
+from meshfold.ops.cli.app import app
 from typer.testing import CliRunner
 
 

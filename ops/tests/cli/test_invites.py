@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from meshfold.core import Address
 from meshfold.core.model.registry import Action
-from meshfold.mesh.cli.app import app
-from meshfold.mesh.enrolment.join_client import join
+from meshfold.mesh.member.enrolment.join_client import join
+from meshfold.ops.cli.app import app
 from meshfold.security.join import JoinToken
 from separate_folders import Machines, founded
 from typer.testing import CliRunner

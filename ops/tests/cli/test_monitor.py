@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker import find_server
-from meshfold.mesh.cli.monitor import monitor_check, server_info
+from meshfold.mesh.transport.broker import find_server
+from meshfold.ops.cli.monitor import monitor_check, server_info
 
 WAIT_S = 60.0
 DOORS = """

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.cli.app import run
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.cli.app import run
 from packing import network_source
 from reflow_exports import KILN
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 HEAD = 'format = "meshfold-network/1"\nname = "desk"\n'
 Command = Callable[..., str]
 
@@ -49,7 +49,7 @@ def from_guide(page: str) -> str:
 
 @contextmanager
 def running(line: str) -> Iterator[Any]:
-    command = [sys.executable, "-m", "meshfold.mesh", *line.split()]
+    command = [sys.executable, "-m", "meshfold", *line.split()]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             said = []

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from meshfold.consensus import Fence
 from meshfold.core.errors import ConfigError, PackRefused, WiringError
-from meshfold.mesh.cli.members import renew
-from meshfold.mesh.cli.new import new_app
-from meshfold.mesh.cli.voter_commands import rebuild
-from meshfold.mesh.files import write_private
-from meshfold.mesh.folders import FolderLock, state_folder
-from meshfold.mesh.packs import Pack, build_pack
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.base.folders import FolderLock, state_folder
+from meshfold.ops.cli.members import renew
+from meshfold.ops.cli.new import new_app
+from meshfold.ops.cli.voter_commands import rebuild
+from meshfold.ops.packs import Pack, build_pack
 from packing import network_source
 
 

@@ -11,11 +11,11 @@ from lying import command
 from meshfold.core import Schema, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
-from meshfold.mesh.apps.runner import run_node
-from meshfold.mesh.cli.mesh_checks import failure_checks
-from meshfold.mesh.cli.node_run import _with_traceback
-from meshfold.mesh.local import LocalMesh
-from meshfold.mesh.runtime.problems import PROBLEMS_MAX
+from meshfold.mesh.member.problems import PROBLEMS_MAX
+from meshfold.mesh.node.apps.runner import run_node
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.cli.mesh_checks import failure_checks
+from meshfold.ops.cli.node_run import _with_traceback
 from separate_folders import founded
 from voting import WAIT_S
 from waiting import until
@@ -28,7 +28,7 @@ async def told_by(node: Node) -> list[str]:
 async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.runtime.audit_log.WRITE_S", 0.01)
+    monkeypatch.setattr("meshfold.mesh.member.audit_log.WRITE_S", 0.01)
     async with mesh.node("hub") as hub:
         audit, write = hub.session.runtime.audit, hub.session.runtime.audit._append
 
@@ -107,7 +107,7 @@ async def test_a_voter_whose_log_cannot_be_written_is_named(
 async def test_status_ends_with_1_while_there_is_a_problem_and_sends_nobody_to_itself(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.node.credentials.KEYS_ASK_S", 0.2)
+    monkeypatch.setattr("meshfold.mesh.presence.credentials.KEYS_ASK_S", 0.2)
     hub = mesh.node("hub")
     await hub.__aenter__()
     async with mesh.node("edge") as edge:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from meshfold.core.errors import WiringError
-from meshfold.mesh.cli.query import arguments, rows_text
+from meshfold.ops.cli.query import arguments, rows_text
 
 
 def test_words_are_fields_of_the_question() -> None:

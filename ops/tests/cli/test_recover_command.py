@@ -16,7 +16,7 @@ from meshfold.core.errors import StoreDamaged
 
 def meshfold(*words: str) -> subprocess.CompletedProcess[str]:
     """Run a command."""
-    command = (sys.executable, "-m", "meshfold.mesh", *words)
+    command = (sys.executable, "-m", "meshfold", *words)
     return subprocess.run(command, check=False, capture_output=True, text=True, timeout=100)
 
 

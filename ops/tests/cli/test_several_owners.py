@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lying import command
 from meshfold.core import Schema, route
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
 from waiting import WAIT_S
 from working import worker
 

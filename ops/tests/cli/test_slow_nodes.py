@@ -7,8 +7,8 @@ import threading
 import pytest
 from lying import command
 from meshfold.core import Schema, route
-from meshfold.mesh.cli.mesh_checks import backlog_check, load_check
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.cli.mesh_checks import backlog_check, load_check
 from waiting import WAIT_S, until
 
 

@@ -10,11 +10,11 @@ import pytest
 from lying import command
 from meshfold.core import Schema, route, sum_
 from meshfold.mesh import Node
-from meshfold.mesh.cli.mesh_checks import backlog_check
-from meshfold.mesh.durable import DurableLog
-from meshfold.mesh.durable.entry_reader import EntryReader
-from meshfold.mesh.durable.sender import Sender
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.store import DurableLog
+from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold.mesh.store.sender import Sender
+from meshfold.ops.cli.mesh_checks import backlog_check
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
 from working import collect, worker
@@ -30,8 +30,8 @@ async def flow_of(node: Node) -> dict[str, Any]:
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.flow_totals.BEHIND_S_MIN", 0.1)
-    monkeypatch.setattr("meshfold.mesh.cli.mesh_checks.BACKLOG_S_MAX", 0.1)
+    monkeypatch.setattr("meshfold.mesh.protocol.flow_totals.BEHIND_S_MIN", 0.1)
+    monkeypatch.setattr("meshfold.ops.cli.mesh_checks.BACKLOG_S_MAX", 0.1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         for number in range(10):
@@ -52,7 +52,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages: list[float] = []
-    monkeypatch.setattr("meshfold.mesh.durable.entry_reader.RECENT_MS", WAIT_S * 1000)
+    monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", WAIT_S * 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
@@ -78,7 +78,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         await send(sender)
 
     monkeypatch.setattr(Sender, "_send", send_later)
-    monkeypatch.setattr("meshfold.mesh.durable.entry_reader.RECENT_MS", -1)
+    monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import NoQuorum, TransportTimeout
-from meshfold.mesh.cli.status import _status, screen_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.ops.cli.status import _status, screen_of
 from waiting import until
 
 
@@ -19,7 +19,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
     async def never(*_: object) -> Any:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("meshfold.mesh.cli.groups.LEADERLESS_S", 0.0)
+    monkeypatch.setattr("meshfold.ops.cli.groups.LEADERLESS_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         hub.session.responder.answers("election_campaign", never)
         with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):

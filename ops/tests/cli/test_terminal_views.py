@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from meshfold.mesh.cli.status import screen_of as status_screen
-from meshfold.mesh.cli.top import screen_of
-from meshfold.mesh.up.view import render
+from meshfold.ops.cli.status import screen_of as status_screen
+from meshfold.ops.cli.top import screen_of
+from meshfold.ops.demo.view import render
 from rich.console import Console
 
 ROW = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshfold.mesh.cli.top import rows_of
+from meshfold.ops.cli.top import rows_of
 
 
 def flow(**changes: Any) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import WiringError
-from meshfold.mesh.cli.trace import trace_query, tree
+from meshfold.ops.cli.trace import trace_query, tree
 
 RAW = route("edge", "thermal", "raw", schema=Schema.float())
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.apps.runner import load_app
-from meshfold.mesh.cli.network_files import actors_of
-from meshfold.mesh.config import NodeSettings, load_settings
-from meshfold.mesh.deploy.systemd import node_unit
-from meshfold.mesh.packs import Packs
-from meshfold.mesh.up.node_process import NodeProcess
+from meshfold.mesh.member.config import NodeSettings, load_settings
+from meshfold.mesh.node.apps.runner import load_app
+from meshfold.ops.cli.network_files import actors_of
+from meshfold.ops.demo.node_process import NodeProcess
+from meshfold.ops.deploy.systemd import node_unit
+from meshfold.ops.packs import Packs
 
 SENT = """
 [node]

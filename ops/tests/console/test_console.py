@@ -15,13 +15,13 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
-from meshfold.mesh.cli.console.api import STATIC
-from meshfold.mesh.cli.console.listener import listen_on
-from meshfold.mesh.cli.console.schedule import PERIODS_S, STEP_S, Schedule
-from meshfold.mesh.cli.console.server import serve
-from meshfold.mesh.cli.voters import ask_voters
-from meshfold.mesh.flow_totals import totals_of
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import totals_of
+from meshfold.ops.cli.voters import ask_voters
+from meshfold.ops.console.api import STATIC
+from meshfold.ops.console.listener import listen_on
+from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Schedule
+from meshfold.ops.console.server import serve
 from storing import COUNTS
 from waiting import WAIT_S, until
 
@@ -90,7 +90,7 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
             await hub.share(one).ready(WAIT_S)
             hub.graph.publish(one, 2**60 + 1)
         async with mesh.node("outsider"):
-            words = f"-m meshfold.mesh grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
+            words = f"-m meshfold grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
         (grant,) = (
             one for one in (await ask_voters(operator, "grants"))["grants"] if one["subject"] == "outsider"

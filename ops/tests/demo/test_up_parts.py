@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.apps.host_sampler import Sampler, routes_of
-from meshfold.mesh.cli.support import parse_duration
-from meshfold.mesh.up import node_process
-from meshfold.mesh.up.wire_tap import MessageCounter
+from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
+from meshfold.ops.cli.support import parse_duration
+from meshfold.ops.demo import node_process
+from meshfold.ops.demo.wire_tap import MessageCounter
 
 
 @pytest.mark.parametrize("seed", range(20))

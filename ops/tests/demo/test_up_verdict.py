@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from meshfold.mesh.up.supervisor import holds
+from meshfold.ops.demo.supervisor import holds
 
 GOOD: dict[str, Any] = {
     "routes": [{"delivered": 5}, {"delivered": 0}],

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.deploy.backup import create_backup, restore_backup
-from meshfold.mesh.enrolment import RootLock
+from meshfold.mesh.member.enrolment import RootLock
+from meshfold.ops.deploy.backup import create_backup, restore_backup
 from separate_folders import LOCK, founded
 
 

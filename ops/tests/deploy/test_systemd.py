@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.deploy.systemd import cluster_config, nats_unit, server_name
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.init_mesh import init_mesh
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.init_mesh import init_mesh
+from meshfold.ops.deploy.systemd import cluster_config, nats_unit, server_name
 from separate_folders import LOCK
 
 

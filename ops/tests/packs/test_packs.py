@@ -16,8 +16,8 @@ import pytest
 from meshfold.core import Graph
 from meshfold.core.actors import Network
 from meshfold.core.errors import ConfigError, EffectDenied, PackRefused, WiringError
-from meshfold.mesh.packs import Pack, PackKey, Packs, build_pack
-from meshfold.mesh.packs.archive import write_archive
+from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
+from meshfold.ops.packs.archive import write_archive
 from meshfold.security import read_audit
 from meshfold.security.pack_key import pack_digest
 from packing import network_source, python_source, source, wasm_source

@@ -19,8 +19,8 @@ from core_fuzz_targets import Parts
 from meshfold.core import Graph
 from meshfold.core.actors import Network, templates
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.packs import Pack, PackKey, Packs, build_pack
-from meshfold.mesh.packs.archive import write_archive
+from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
+from meshfold.ops.packs.archive import write_archive
 from meshfold.security.pack_key import pack_digest
 from packing import network_source, python_source, wasm_source
 from reflow_exports import CASES, KILN, single

@@ -11,21 +11,21 @@ if TYPE_CHECKING:
     from typing import Any
 
     from meshfold.core.errors import ConfigError, MeshError, TooLarge, TransportClosed, TransportTimeout
-    from meshfold.mesh.apps.runner import run_app
-    from meshfold.mesh.bridge import Bridge
-    from meshfold.mesh.context import Context
-    from meshfold.mesh.local import LocalMesh
+    from meshfold.mesh.base.reply import Reply
+    from meshfold.mesh.live import Bridge
+    from meshfold.mesh.member.context import Context
     from meshfold.mesh.node import Member, Node, WriteAnswer
+    from meshfold.mesh.node.apps.runner import run_app
+    from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
-    from meshfold.mesh.queues.consumer import QueueConsumer
-    from meshfold.mesh.queues.job import Job
-    from meshfold.mesh.queues.settlements import Settlement
-    from meshfold.mesh.queues.snapshot import QueueSnapshot
-    from meshfold.mesh.queues.work_queue import WorkQueue
-    from meshfold.mesh.reply import Reply
     from meshfold.mesh.rpc.control_log import NodeLog
     from meshfold.mesh.rpc.election import Election
     from meshfold.mesh.work.join import MeshJoinPlan
+    from meshfold.mesh.work.queues.consumer import QueueConsumer
+    from meshfold.mesh.work.queues.job import Job
+    from meshfold.mesh.work.queues.settlements import Settlement
+    from meshfold.mesh.work.queues.snapshot import QueueSnapshot
+    from meshfold.mesh.work.queues.work_queue import WorkQueue
     from meshfold.mesh.work.work import TaskStatus, Work
 
 __all__ = (
@@ -56,25 +56,25 @@ __all__ = (
 )
 
 _HOMES = {
-    "Bridge": "meshfold.mesh.bridge",
-    "Context": "meshfold.mesh.context",
+    "Bridge": "meshfold.mesh.live",
+    "Context": "meshfold.mesh.member.context",
     "Election": "meshfold.mesh.rpc.election",
-    "Job": "meshfold.mesh.queues.job",
-    "LocalMesh": "meshfold.mesh.local",
+    "Job": "meshfold.mesh.work.queues.job",
+    "LocalMesh": "meshfold.mesh.node.local",
     "Member": "meshfold.mesh.node",
     "MeshJoinPlan": "meshfold.mesh.work.join",
     "Node": "meshfold.mesh.node",
-    "QueueConsumer": "meshfold.mesh.queues.consumer",
-    "QueueSnapshot": "meshfold.mesh.queues.snapshot",
+    "QueueConsumer": "meshfold.mesh.work.queues.consumer",
+    "QueueSnapshot": "meshfold.mesh.work.queues.snapshot",
     "NodeLog": "meshfold.mesh.rpc.control_log",
     "NodePlacement": "meshfold.mesh.node.placement",
-    "Reply": "meshfold.mesh.reply",
-    "Settlement": "meshfold.mesh.queues.settlements",
+    "Reply": "meshfold.mesh.base.reply",
+    "Settlement": "meshfold.mesh.work.queues.settlements",
     "TaskStatus": "meshfold.mesh.work.work",
     "Work": "meshfold.mesh.work.work",
-    "WorkQueue": "meshfold.mesh.queues.work_queue",
+    "WorkQueue": "meshfold.mesh.work.queues.work_queue",
     "WriteAnswer": "meshfold.mesh.node",
-    "run_app": "meshfold.mesh.apps.runner",
+    "run_app": "meshfold.mesh.node.apps.runner",
 }
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import IO, Final, Self
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.files import leads_outside
-from meshfold.mesh.forks import register_after_fork
+from meshfold.mesh.base.files import leads_outside
+from meshfold.mesh.base.forks import register_after_fork
 
 __all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "user_folder")
 

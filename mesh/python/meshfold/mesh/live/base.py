@@ -11,8 +11,8 @@ from typing import Any, Literal, TypeVar, get_args
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import TransportTimeout, WiringError
-from meshfold.mesh.forks import check_process
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.base.forks import check_process
+from meshfold.mesh.base.reply import Reply
 
 __all__ = ("Bridge", "Level")
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.bridge.retained_client import Retained
+from meshfold.mesh.live.retained_client import Retained
 from meshfold.security import Opened
 
 __all__ = ("CatchUp", "Producer")

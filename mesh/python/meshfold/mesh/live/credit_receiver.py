@@ -20,8 +20,8 @@ from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.records import Credit, decode
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Credit, decode
 
 __all__ = ("HEARTBEATS_MISSED_MAX", "READERS_MAX", "CreditReceiver", "RemoteCredit")
 

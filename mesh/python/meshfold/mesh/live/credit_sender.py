@@ -19,7 +19,7 @@ from meshfold._native import when_room
 from meshfold.core import Graph, Inlet, Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import KeyMissing, TransportClosed
-from meshfold.mesh.records import Credit
+from meshfold.mesh.protocol.records import Credit
 
 __all__ = ("CreditSender",)
 

@@ -27,16 +27,16 @@ from meshfold.core.kernel.edge import sum_counters
 from meshfold.core.model.registry import FrameKind, Taint
 from meshfold.core.ports import Message, Subscribed
 from meshfold.core.schema import rewrite_payloads
-from meshfold.mesh.bridge.base import Bridge
-from meshfold.mesh.bridge.catch_up import CatchUp, Producer
-from meshfold.mesh.bridge.credit_sender import CreditSender
-from meshfold.mesh.bridge.outgoing import TAP_EVENTS_MAX
-from meshfold.mesh.bridge.rate import RateMeter
-from meshfold.mesh.bridge.retained_client import Retained, RetainedClient
-from meshfold.mesh.records import Checkpoint, Credit, encode
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.route_claims import RouteUse
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.live.base import Bridge
+from meshfold.mesh.live.catch_up import CatchUp, Producer
+from meshfold.mesh.live.credit_sender import CreditSender
+from meshfold.mesh.live.outgoing import TAP_EVENTS_MAX
+from meshfold.mesh.live.rate import RateMeter
+from meshfold.mesh.live.retained_client import Retained, RetainedClient
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.route_claims import RouteUse
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Checkpoint, Credit, encode
 from meshfold.security import Opened
 
 __all__ = ("IncomingBridge",)

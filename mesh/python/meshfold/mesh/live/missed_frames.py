@@ -16,14 +16,14 @@ from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, TransportEvent
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.catch_up import Producer
-from meshfold.mesh.bridge.incoming import IncomingBridge
-from meshfold.mesh.bridge.resumption import HOLD_S, ask_when_back
-from meshfold.mesh.bridge.sent_frames import KEPT_MS
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.live.incoming import IncomingBridge
+from meshfold.mesh.live.resumption import HOLD_S, ask_when_back
+from meshfold.mesh.live.sent_frames import KEPT_MS
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from meshfold.security.allowance import Allowance
 

@@ -18,12 +18,12 @@ from typing import Any
 from meshfold.core import EdgeCounters, Route, Tracing
 from meshfold.core.errors import TooLarge
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.mesh.bridge.base import Bridge
-from meshfold.mesh.bridge.credit_receiver import CreditReceiver
-from meshfold.mesh.bridge.sent_frames import SentFrame, SentFrames
-from meshfold.mesh.records import Checkpoint
+from meshfold.mesh.live.base import Bridge
+from meshfold.mesh.live.credit_receiver import CreditReceiver
+from meshfold.mesh.live.sent_frames import SentFrame, SentFrames
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import EventFrame
 
 __all__ = ("OutgoingBridge",)

@@ -15,14 +15,14 @@ from typing import Any, Final
 import msgspec
 from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.core.ports import TransportEvent
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.catch_up import Producer
-from meshfold.mesh.bridge.outgoing import OutgoingBridge
-from meshfold.mesh.bridge.sent_frames import KEPT_MS, SentFrame
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.live.outgoing import OutgoingBridge
+from meshfold.mesh.live.sent_frames import KEPT_MS, SentFrame
+from meshfold.mesh.member.route_claims import RouteUse
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.route_claims import RouteUse
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("HOLD_S", "Resumption", "ask_when_back")

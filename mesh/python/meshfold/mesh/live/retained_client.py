@@ -14,8 +14,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.runtime.directory import Directory
 
 __all__ = ("ROUTES_MAX", "Retained", "RetainedClient", "RetainedEvent")
 

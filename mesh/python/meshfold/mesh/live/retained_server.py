@@ -11,11 +11,11 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Decision
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.outgoing import OutgoingBridge
-from meshfold.mesh.bridge.retained_client import ROUTES_MAX
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.outgoing import OutgoingBridge
+from meshfold.mesh.live.retained_client import ROUTES_MAX
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import CaveatKind, Identity
 
 __all__ = ("RetainedServer",)

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.files import read_named
-from meshfold.mesh.folders import is_trusted, user_folder
+from meshfold.mesh.base.files import read_named
+from meshfold.mesh.base.folders import is_trusted, user_folder
 from meshfold.mesh.transport import Login
 
 __all__ = ("Context", "contexts_dir")

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.records import Heartbeat
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
 from msgspec import structs
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import CLOCK_MS_MAX
 from meshfold.security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment.voter_state import PROPOSALS_MAX, VoterState, saved_files
-from meshfold.mesh.runtime.directory import Directory
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.enrolment.voter_state import PROPOSALS_MAX, VoterState, saved_files
 from meshfold.security import IssuerCertificate
 from meshfold.security.voter_list import VoterList
 

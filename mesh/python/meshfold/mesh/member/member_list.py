@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 import msgspec
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.runtime.directory import MEMBERS_MAX
+from meshfold.mesh.member.directory import MEMBERS_MAX
 from meshfold.security import Identity, NodeKeys
 from meshfold.security.keys import verify
 

@@ -18,12 +18,12 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.durations import duration_text
-from meshfold.mesh.runtime.grace import SavedKeys
-from meshfold.mesh.runtime.pending_frames import PendingFrames
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.voter_list_sync import VoterListSync
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.member.grace import SavedKeys
+from meshfold.mesh.member.pending_frames import PendingFrames
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.voter_list_sync import VoterListSync
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.security import PolicyRecord
 from meshfold.security.policy_record import GRACE_MS_MIN
 

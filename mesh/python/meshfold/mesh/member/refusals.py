@@ -12,8 +12,8 @@ from meshfold.core import Address
 from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader, SecurityError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Decision, TransportEvent
-from meshfold.mesh.runtime.audit_log import AuditLog
-from meshfold.mesh.runtime.directory import Directory
+from meshfold.mesh.member.audit_log import AuditLog
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.telemetry import Recorder
 from meshfold.security import Identity
 

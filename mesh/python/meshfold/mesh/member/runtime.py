@@ -15,16 +15,16 @@ from typing import Any, Final
 from meshfold.core import Address, Graph, Route, SystemClock
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import Enrolment, EnrolmentStore
-from meshfold.mesh.runtime.audit_log import AuditLog
-from meshfold.mesh.runtime.directory import Directory
-from meshfold.mesh.runtime.known_voters import KnownVoters
-from meshfold.mesh.runtime.problems import Problems
-from meshfold.mesh.runtime.refusals import Refusals
-from meshfold.mesh.runtime.route_claims import RouteClaims
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.audit_log import AuditLog
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.enrolment import Enrolment, EnrolmentStore
+from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.member.problems import Problems
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.route_claims import RouteClaims
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.telemetry import Recorder, TelemetrySettings
 from meshfold.mesh.transport import NatsTransport
 from meshfold.security import (

@@ -13,9 +13,9 @@ from typing import Final
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.core.ports import Message, Subscribed, TransportEvent
-from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
-from meshfold.mesh.files import write_private
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security.allowance import Allowance
 
 __all__ = ("VoterListSync",)

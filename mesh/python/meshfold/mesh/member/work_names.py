@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from meshfold.consensus import check_name
 from meshfold.core import Address, Route, Schema, unescape_token
 from meshfold.core.model.registry import Action
-from meshfold.mesh.runtime.authorization import missing_grant
+from meshfold.mesh.member.authorization import missing_grant
 from meshfold.security import GrantBook, Identity
 
 __all__ = ("JOURNALS", "TaskName", "require_work", "work_pattern")

@@ -9,17 +9,17 @@ from meshfold.core import Route
 from meshfold.core.errors import KeyMissing, WiringError
 from meshfold.core.model.policy import FlowPolicy, builtin_policy, resolve
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge import IncomingBridge, OutgoingBridge
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.retained_client import RetainedClient
-from meshfold.mesh.node.contacts import Contacts
-from meshfold.mesh.node.discovery import Discovery
+from meshfold.mesh.live import IncomingBridge, OutgoingBridge
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.retained_client import RetainedClient
+from meshfold.mesh.member.grace import check_grace
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.contacts import Contacts
+from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.rpc.write_client import check_request_route
 from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.mesh.runtime.grace import check_grace
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
 
 __all__ = ("BridgeFactory",)
 

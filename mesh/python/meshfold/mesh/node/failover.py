@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Graph
 from meshfold.core.errors import WiringError
-from meshfold.mesh.node.discovery import Discovery
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
 
 if TYPE_CHECKING:
-    from meshfold.mesh.durable.routes import DurableRoutes
-    from meshfold.mesh.queues.queues import Queues
+    from meshfold.mesh.store.routes import DurableRoutes
+    from meshfold.mesh.work.queues.queues import Queues
     from meshfold.mesh.work.task import TaskSpec
     from meshfold.mesh.work.term import Term
     from meshfold.mesh.work.work import Work
@@ -60,7 +60,7 @@ class Failover:
     @cached_property
     def queues(self) -> Queues:
         """The declared queues."""
-        from meshfold.mesh.queues.queues import Queues
+        from meshfold.mesh.work.queues.queues import Queues
 
         electorate, find = self._electorate, self._discovery.find
         return Queues(
@@ -71,7 +71,7 @@ class Failover:
         self, lease_s: float, keep: str, keep_bytes: int | None
     ) -> Callable[[Sequence[TaskSpec]], Work]:
         """Return a function that starts a work with these settings."""
-        from meshfold.mesh.durable.options import ShareOptions
+        from meshfold.mesh.store.options import ShareOptions
 
         options = ShareOptions.of("effectively_once", keep, keep_bytes, None, None, None)
         return lambda specs: self.works.start(specs, lease_s, options)

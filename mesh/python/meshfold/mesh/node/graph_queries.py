@@ -15,10 +15,10 @@ from meshfold.core import Address, Event, Graph, Route
 from meshfold.core.model.registry import Action
 from meshfold.core.query import COMMANDS
 from meshfold.core.query.asking import watch as answer_watch
-from meshfold.mesh.broker.jwt import RESPONSE_S
+from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import require_action
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.transport.broker.jwt import RESPONSE_S
 from meshfold.security import Identity
 
 __all__ = ("GRAPH_COMMANDS", "GrantedSight", "answer_graph_queries")

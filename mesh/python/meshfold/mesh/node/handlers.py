@@ -17,26 +17,26 @@ from typing import Any
 from meshfold.core import Address, Event, event_document
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.flow_totals import totals_of
-from meshfold.mesh.lineage import DEPTH_MAX, LineageWalk, filter_causes
-from meshfold.mesh.node.discovery import Discovery
-from meshfold.mesh.node.failover import Failover
-from meshfold.mesh.node.graph_queries import GrantedSight
-from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
-from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot, queue_rows
-from meshfold.mesh.node.producers import Producers
-from meshfold.mesh.node.short_values import short_event
-from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.election import MeshElectorate
-from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import (
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.authorization import (
     administers,
     missing_grant,
     require_admin,
 )
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.graph_queries import GrantedSight
+from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot, queue_rows
+from meshfold.mesh.node.producers import Producers
+from meshfold.mesh.node.short_values import short_event
+from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
+from meshfold.mesh.protocol.flow_totals import totals_of
+from meshfold.mesh.protocol.lineage import DEPTH_MAX, LineageWalk, filter_causes
+from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.rpc.election import MeshElectorate
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.telemetry import find_trace, trace_document
 from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Identity

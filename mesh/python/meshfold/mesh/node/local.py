@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
-from meshfold.mesh.broker import EmbeddedServer
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import AuthorityFolder, RootLock, local_voters
-from meshfold.mesh.enrolment.local_enrolment import grant_locally
-from meshfold.mesh.folders import FolderLock, state_folder
+from meshfold.mesh.base.folders import FolderLock, state_folder
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock, local_voters
+from meshfold.mesh.member.enrolment.local_enrolment import grant_locally
 from meshfold.mesh.node import Node
+from meshfold.mesh.transport.broker import EmbeddedServer
 from meshfold.security import Capability, Grant
 
 __all__ = ("LocalMesh",)

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from meshfold.core import Graph
-from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.node.failover import Failover
-from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.voter.voter_services import VoterServices
 
 __all__ = ("MetricsSnapshot", "queue_rows")

@@ -20,30 +20,30 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import CONTRACTS
-from meshfold.mesh.bridge import Bridge
-from meshfold.mesh.config.find_mesh import find_mesh
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import Enrolment, MemberFolder, enrol_locally
-from meshfold.mesh.enrolment.local_enrolment import OPERATOR
-from meshfold.mesh.flow_totals import backlogs_of
-from meshfold.mesh.forks import check_process, register_after_fork
+from meshfold.mesh.base.forks import check_process, register_after_fork
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.member.config.find_mesh import find_mesh
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Member
+from meshfold.mesh.member.enrolment import Enrolment, MemberFolder, enrol_locally
+from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.failover import STATE_BYTES
 from meshfold.mesh.node.recording import Recording, Replayed, begin_recording, replay_file
 from meshfold.mesh.node.session import Session
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.protocol.flow_totals import backlogs_of
 from meshfold.mesh.rpc.control_log import NodeLog
 from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.rpc.write_client import WriteAnswer
-from meshfold.mesh.runtime.directory import Member
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.security import Identity
 
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor
-    from meshfold.mesh.queues.work_queue import WorkQueue
     from meshfold.mesh.work.join import MeshJoinPlan
     from meshfold.mesh.work.operators_task import Build
+    from meshfold.mesh.work.queues.work_queue import WorkQueue
     from meshfold.mesh.work.shuffle import Key
     from meshfold.mesh.work.work import Work
 
@@ -251,7 +251,7 @@ class Node:
         session, storing = self._running(), (keep, keep_bytes, keep_events, outbox_bytes, token)
         live = partial(session.bridge_factory.share, r, express, fence)
         if contract != "at_most_once":
-            from meshfold.mesh.durable.options import ShareOptions
+            from meshfold.mesh.store.options import ShareOptions
 
             return session.durable.share(r, ShareOptions.of(contract, *storing), flow, live)
         if any(option is not None for option in storing):
@@ -302,7 +302,7 @@ class Node:
         """
         if contract in (None, "at_most_once") and (name, since, site) == (None, None, None):
             return self._running().bridge_factory.read(r)
-        from meshfold.mesh.durable.options import ReadOptions
+        from meshfold.mesh.store.options import ReadOptions
 
         self._check_contract(contract := contract or "at_least_once")
         session, options, source = self._running(), ReadOptions(contract, name, since, site), None
@@ -531,7 +531,7 @@ class Node:
         :param host: whether the queue may run on this node. False needs only the grants of `WorkQueue.consumer`
         :raises SchemaMismatch: if `poison` has another schema than `jobs`
         """
-        from meshfold.mesh.queues.settings import QueueSettings
+        from meshfold.mesh.work.queues.settings import QueueSettings
 
         failover, settings = (
             self._running().failover,

@@ -13,10 +13,10 @@ from meshfold.core.actors.streams.frames import FRAMES
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge import Bridge
-from meshfold.mesh.durable.window import ReaderWindow
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.live import Bridge
 from meshfold.mesh.node.node import Node
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.store.window import ReaderWindow
 
 if TYPE_CHECKING:
     from meshfold.core import Graph

@@ -11,11 +11,11 @@ from typing import Any, Final
 from meshfold.core import parse_event_id
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
-from meshfold.mesh.lineage import DEPTH_MAX, EVENTS_MAX
-from meshfold.mesh.node.discovery import Discovery
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("Producers",)

@@ -22,8 +22,8 @@ from meshfold.core.errors import ConfigError, DecodeError, FrameRejected, Schema
 from meshfold.core.links.inlet import Inlet
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.files import as_config_error
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.base.files import as_config_error
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Grant
 
 __all__ = ("Recording", "Replayed", "begin_recording", "replay_file")

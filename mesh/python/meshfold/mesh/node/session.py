@@ -14,46 +14,46 @@ from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.missed_frames import MissedFrames
-from meshfold.mesh.bridge.resumption import Resumption
-from meshfold.mesh.bridge.retained_client import RetainedClient
-from meshfold.mesh.bridge.retained_server import RetainedServer
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import Enrolment
-from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.missed_frames import MissedFrames
+from meshfold.mesh.live.payloads.client import PayloadClient
+from meshfold.mesh.live.payloads.server import PayloadServer
+from meshfold.mesh.live.resumption import Resumption
+from meshfold.mesh.live.retained_client import RetainedClient
+from meshfold.mesh.live.retained_server import RetainedServer
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import Enrolment
+from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import create_runtime
 from meshfold.mesh.node.bridge_factory import BridgeFactory
-from meshfold.mesh.node.contacts import Contacts
-from meshfold.mesh.node.credentials import Credentials
-from meshfold.mesh.node.discovery import Discovery
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
-from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
-from meshfold.mesh.node.heartbeats import Heartbeats
-from meshfold.mesh.node.key_relay import KeyRelay
 from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
 from meshfold.mesh.node.span_attributes import span_attributes
-from meshfold.mesh.node.voter_watch import VoterWatch
-from meshfold.mesh.payloads.client import PayloadClient
-from meshfold.mesh.payloads.server import PayloadServer
+from meshfold.mesh.presence.contacts import Contacts
+from meshfold.mesh.presence.credentials import Credentials
+from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
+from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.presence.key_relay import KeyRelay
+from meshfold.mesh.presence.voter_watch import VoterWatch
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.rpc.write_client import WriteClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import create_runtime
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.mesh.voter.voter_services import VoterServices
 
 if TYPE_CHECKING:
-    from meshfold.mesh.durable.routes import DurableRoutes
     from meshfold.mesh.sites.parts import Parts
+    from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("Session",)
 
@@ -98,7 +98,7 @@ class Session:
 
         contacts = self.contacts = Contacts(runtime, bridges)
         self._key_relay = KeyRelay(runtime, requester, responder, voters, policy_sync, contacts)
-        self.heartbeats = Heartbeats(runtime, responder, bridges, contacts, voter)
+        self.heartbeats = Heartbeats(runtime, responder, bridges, contacts, voter.status)
         receiver = self.heartbeat_receiver = HeartbeatReceiver(
             runtime, bridges, clock_check, self.heartbeats, policy_sync.keys_wanted
         )
@@ -153,9 +153,9 @@ class Session:
     @cached_property
     def durable(self) -> DurableRoutes:
         """The durable routes. A node that uses none does not load them."""
-        from meshfold.mesh.durable.log import DurableLog
-        from meshfold.mesh.durable.payloads import StoredPayloads
-        from meshfold.mesh.durable.routes import DurableRoutes
+        from meshfold.mesh.store.log import DurableLog
+        from meshfold.mesh.store.payloads import StoredPayloads
+        from meshfold.mesh.store.routes import DurableRoutes
 
         log = DurableLog(
             self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send

@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 from meshfold.core import Address
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.telemetry import SpanAttributes
 from meshfold.mesh.telemetry.spans import Value
 

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.records import Checkpoint, Heartbeat
-from meshfold.mesh.runtime.authorization import grants_about
-from meshfold.mesh.runtime.directory import MEMBER_TIMEOUT_S
-from meshfold.mesh.runtime.route_claims import RouteUse, parse_address
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.authorization import grants_about
+from meshfold.mesh.member.directory import MEMBER_TIMEOUT_S
+from meshfold.mesh.member.route_claims import RouteUse, parse_address
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
 from meshfold.security import Identity
 from msgspec import structs
 

@@ -27,13 +27,13 @@ from meshfold.core.errors import (
     TransportTimeout,
 )
 from meshfold.core.ports import TransportEvent
-from meshfold.mesh.enrolment.voter_state import VoterState
-from meshfold.mesh.records import possession_request
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import possession_request
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.security import Grant, Identity, PolicyRecord, prove_possession, voters_hash
 from meshfold.security.identity import utc
 

@@ -10,18 +10,18 @@ from typing import Any, Final
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.node.contacts import Contacts
-from meshfold.mesh.node.heartbeat_receiver import HeartbeatReceiver
-from meshfold.mesh.node.heartbeats import Heartbeats
-from meshfold.mesh.node.member_subscriber import ALIVE_S, Everyone, MemberSubscriber
-from meshfold.mesh.node.saved_contacts import ContactRow, SavedContacts
-from meshfold.mesh.records import Heartbeat, decode
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.directory import HEARTBEAT_S
+from meshfold.mesh.member.route_claims import RouteUse
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.contacts import Contacts
+from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
+from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.presence.member_subscriber import ALIVE_S, Everyone, MemberSubscriber
+from meshfold.mesh.presence.saved_contacts import ContactRow, SavedContacts
+from meshfold.mesh.protocol.records import Heartbeat, decode
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.route_claims import RouteUse
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("Discovery",)

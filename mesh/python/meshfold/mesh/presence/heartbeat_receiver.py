@@ -16,15 +16,15 @@ from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed, TransportEvent
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.bridge.catch_up import Producer
-from meshfold.mesh.node.heartbeat_stream import PULSE, RESYNC, StreamReader
-from meshfold.mesh.node.heartbeats import Heartbeats
-from meshfold.mesh.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.member.route_claims import KNOWN_S, RouteUse, parse_address
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.heartbeat_stream import PULSE, RESYNC, StreamReader
+from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.sealed_messages import Introduced
-from meshfold.mesh.runtime.route_claims import KNOWN_S, RouteUse, parse_address
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Header, Identity, StartRecord
 from meshfold.security.allowance import Allowance
 from msgspec import structs

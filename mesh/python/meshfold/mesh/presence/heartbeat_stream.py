@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.records import Checkpoint, Heartbeat
+from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
 from meshfold.security import CLOCK_MS_MAX
 from meshfold.security.hash_chain import HashChain, steps_between
 from msgspec import structs

@@ -9,21 +9,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Callable
 from typing import Any, Final
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import TransportEvent
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.node.contacts import Contacts
-from meshfold.mesh.node.heartbeat_stream import StreamWriter
-from meshfold.mesh.records import Heartbeat, encode
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.directory import HEARTBEAT_S
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.contacts import Contacts
+from meshfold.mesh.presence.heartbeat_stream import StreamWriter
+from meshfold.mesh.protocol.records import Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.sealed_messages import introduce
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Identity
 from meshfold.security.allowance import Allowance
 from msgspec import structs
@@ -44,12 +44,12 @@ class Heartbeats:
         responder: Responder,
         bridges: Bridges,
         contacts: Contacts,
-        voter: VoterServices,
+        groups: Callable[[], list[dict[str, Any]]],
     ) -> None:
         self._runtime = runtime
         self._bridges = bridges
         self._contacts = contacts
-        self._voter = voter
+        self._groups = groups
         self._counter = 0
         #: whether the node ends because its app failed. It then reports no clean stop, so that the voters miss it
         self.failed = False
@@ -130,7 +130,7 @@ class Heartbeats:
             heard={},
             routes=[bridge.checkpoint() for bridge in self._bridges.outgoing.values()],
             reads=self._bridges.reads(),
-            groups=self._voter.status(),
+            groups=self._groups(),
             start=runtime.start_record.raw if runtime.start_record is not None else b"",
             wrap=runtime.wrap_record,
             closing=closing,

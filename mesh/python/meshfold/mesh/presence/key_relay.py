@@ -14,14 +14,14 @@ from typing import Any, Final
 import msgspec
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError, NoQuorum
-from meshfold.mesh.enrolment.voter_state import VoterState
-from meshfold.mesh.node.contacts import Contacts
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.policy_sync import POLICY_LATE_MS, PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.presence.contacts import Contacts
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.policy_sync import POLICY_LATE_MS, PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.security import Identity
 from meshfold.security.allowance import Allowance
 

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
-from meshfold.mesh.runtime.directory import HEARTBEAT_S, MEMBERS_MAX
-from meshfold.mesh.runtime.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX
+from meshfold.mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("Everyone", "MemberSubscriber")

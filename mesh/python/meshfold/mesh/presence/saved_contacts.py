@@ -11,8 +11,8 @@ from typing import Final, TypedDict
 
 import msgspec
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.enrolment.local_enrolment import OPERATOR
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("ContactRow", "SavedContacts")

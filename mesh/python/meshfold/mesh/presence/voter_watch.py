@@ -10,9 +10,9 @@ import logging
 from typing import Final
 
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.mesh.durations import duration_text
-from meshfold.mesh.runtime.policy_sync import POLICY_LATE_MS
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.member.policy_sync import POLICY_LATE_MS
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("VoterWatch",)

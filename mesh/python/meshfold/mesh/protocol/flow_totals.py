@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from meshfold.mesh.durations import duration_text
+from meshfold.mesh.base.durations import duration_text
 
 __all__ = ("backlog_text", "backlogs_of", "behind_text", "reader_of", "refetched_text", "totals_of")
 

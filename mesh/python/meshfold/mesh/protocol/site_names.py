@@ -8,11 +8,11 @@ from typing import Final
 from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.address import TOKEN_BYTES_MAX, escape_token
-from meshfold.mesh.enrolment.link_grants import is_mirror
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
 
-__all__ = ("METADATA", "address_of", "link_node", "mirror_of")
+__all__ = ("LINK_PREFIX", "METADATA", "address_of", "is_mirror", "link_node", "mirror_of")
 
+#: Begins the names of the nodes that link this mesh to other sites.
+LINK_PREFIX: Final = "link-"
 #: Behind an address, it names the lane that has only the metadata of that route.
 METADATA: Final = "#metadata"
 
@@ -20,6 +20,11 @@ METADATA: Final = "#metadata"
 def address_of(lane: str) -> str:
     """Return the address of the route that a lane carries."""
     return lane.removesuffix(METADATA)
+
+
+def is_mirror(pattern: str) -> bool:
+    """Return whether an address or a pattern is only about what came from another site."""
+    return pattern.startswith(f"read.logical.{LINK_PREFIX}")
 
 
 def link_node(site: str) -> str:

@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import CLOCK_MS_MAX, Identity
 
 __all__ = ("ClockCheck",)

@@ -22,8 +22,8 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.arguments import check_size
 from meshfold.core.ports import Change, LogStatus, Versioned
-from meshfold.mesh.records import VALUE_BYTES_MAX
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc.voter_client import VoterClient
 
 __all__ = ("NodeLog",)

@@ -26,7 +26,7 @@ from meshfold.consensus import (
 from meshfold.consensus.holding import Holding
 from meshfold.core.errors import NoQuorum, NotLeader, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Clock
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.rpc.voter_client import VoterClient
 
 __all__ = ("Election", "MeshElectorate")

@@ -25,11 +25,11 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.records import Answer, Query, Write, decode, encode
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Answer, Query, Write, decode, encode
 from meshfold.mesh.rpc.answer_checks import ABOUT_ROUTES
 from meshfold.mesh.rpc.requester import answer_subject
 from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_message, seal_message
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity, OpenedControl
 from meshfold.security.channel import REQUEST, KeyShare, Party
 from meshfold.security.open import RESTARTED

@@ -19,10 +19,10 @@ from weakref import WeakKeyDictionary
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.records import Answer, Query, Write, decode, encode
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Answer, Query, Write, decode, encode
 from meshfold.mesh.rpc.answer_checks import check_answer
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Header, Identity
 from meshfold.security.channel import Channel, KeyShare, Party
 from meshfold.security.channel_table import RESET, open_reset

@@ -8,9 +8,9 @@ from typing import Any, Final, Protocol
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Subscribed
-from meshfold.mesh.records import Query
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Query
 from meshfold.mesh.rpc.request_listener import RequestListener
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("Handler", "Handlers", "Responder")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Identity, OpenedControl
 
 __all__ = ("Introduced", "introduce", "open_message", "seal_message")

@@ -14,11 +14,11 @@ from meshfold.core.errors import (
     TransportClosed,
     TransportTimeout,
 )
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.voter_list_sync import VoterListSync
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.voter_list_sync import VoterListSync
-from meshfold.mesh.subjects import GROUP
 from meshfold.security import Identity
 
 __all__ = ("VoterClient",)

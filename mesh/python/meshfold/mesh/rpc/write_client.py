@@ -14,10 +14,10 @@ from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, WiringError
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
-from meshfold.mesh.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from msgspec import structs
 

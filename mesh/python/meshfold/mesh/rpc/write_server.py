@@ -29,11 +29,11 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.broker.jwt import RESPONSE_S
-from meshfold.mesh.records import Write
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import Write
 from meshfold.mesh.rpc.device_replies import DeviceReplies
 from meshfold.mesh.rpc.request_listener import Outcome, RequestListener
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.transport.broker.jwt import RESPONSE_S
 from meshfold.security import Identity
 from meshfold.security.leadership import check_leadership
 

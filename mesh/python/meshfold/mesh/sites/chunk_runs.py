@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.durable.entry import fill_entries
+from meshfold.mesh.store.entry import fill_entries
 from meshfold.security.frame import Flags, Header
 
 __all__ = ("RUN_MAX", "OpenRun", "fill_parcels")

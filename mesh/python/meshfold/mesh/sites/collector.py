@@ -10,15 +10,14 @@ import msgspec
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable import Follower, Position
-from meshfold.mesh.durable.entry_reader import Delivery
-from meshfold.mesh.enrolment.link_grants import is_mirror
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
+from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
+from meshfold.mesh.protocol.vouchers import Vouch
 from meshfold.mesh.sites.messages import encode, events_of
 from meshfold.mesh.sites.mirror import unwrap
-from meshfold.mesh.sites.names import mirror_of
 from meshfold.mesh.sites.parts import Parts
-from meshfold.mesh.sites.vouchers import Vouch, Vouchers
+from meshfold.mesh.sites.vouchers import Vouchers
+from meshfold.mesh.store import Follower, Position
+from meshfold.mesh.store.entry_reader import Delivery
 from meshfold.security import Header
 from meshfold.security.epochs import unpack_vector
 

@@ -8,6 +8,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from meshfold.core.errors import FrameRejected
+from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.journal import LANES_MAX, Journal
 from meshfold.mesh.sites.messages import (
     WINDOW_BYTES,
@@ -24,7 +25,6 @@ from meshfold.mesh.sites.messages import (
     decode_packet,
     encode,
 )
-from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.receiver import Receiver
 from meshfold.mesh.sites.rules import ORDINARY, Budget, Rules
 from meshfold.mesh.sites.sender import Sender

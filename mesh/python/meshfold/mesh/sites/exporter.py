@@ -11,16 +11,16 @@ from typing import Any, Final
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, pack, unpack
+from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
 from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.folder import Settings
 from meshfold.mesh.sites.journal import Journal, Lane
 from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
 from meshfold.mesh.sites.mirror import split_frame
-from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.rules import covered
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, pack, unpack
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.files import read_named, write_private
-from meshfold.mesh.folders import FolderLock
-from meshfold.mesh.sites.names import link_node
+from meshfold.mesh.base.files import read_named, write_private
+from meshfold.mesh.base.folders import FolderLock
+from meshfold.mesh.protocol.site_names import link_node
 from meshfold.mesh.sites.rules import Rules
 from meshfold.security.recipient import Recipient
 from meshfold.security.tunnel import Card

@@ -11,13 +11,13 @@ from typing import Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.durable import DurableLog, Origin, Retention, Sections
-from meshfold.mesh.durable.entry import Envelope, fill_entries, pack
-from meshfold.mesh.durable.messages import Checked, Declared
+from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.journal import Journal, Lane
 from meshfold.mesh.sites.mirror import wrap
-from meshfold.mesh.sites.names import METADATA
 from meshfold.mesh.sites.rules import Rules
+from meshfold.mesh.store import DurableLog, Origin, Retention, Sections
+from meshfold.mesh.store.entry import Envelope, fill_entries, pack
+from meshfold.mesh.store.messages import Checked, Declared
 
 __all__ = ("Importer",)
 

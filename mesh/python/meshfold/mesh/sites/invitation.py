@@ -12,12 +12,12 @@ from typing import Annotated, Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import MemberFolder, enrol_locally
-from meshfold.mesh.enrolment.link_grants import link_capabilities
-from meshfold.mesh.enrolment.local_enrolment import IDENTITY_MS, grant_locally
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import MemberFolder, enrol_locally
+from meshfold.mesh.member.enrolment.link_grants import link_capabilities
+from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS, grant_locally
+from meshfold.mesh.protocol.site_names import link_node
 from meshfold.mesh.sites.folder import LinkFolder, Settings
-from meshfold.mesh.sites.names import link_node
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.transport.nats import check_urls
 from meshfold.security import IssuerCertificate

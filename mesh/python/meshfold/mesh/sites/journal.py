@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
-from meshfold.mesh.durable.position import Seen
 from meshfold.mesh.sites.chunk_runs import RUN_MAX, OpenRun
 from meshfold.mesh.sites.messages import Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
+from meshfold.mesh.store.position import Seen
 
 __all__ = ("LANES_MAX", "Gap", "Journal", "Lane", "Totals", "open_journal")
 

@@ -25,11 +25,9 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, TransportEvent
-from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX
-from meshfold.mesh.durable.messages import CHECKED_MAX, Check, Checked, from_document, to_document
-from meshfold.mesh.durable.proofs import ASK_S
-from meshfold.mesh.enrolment.link_grants import carried, carries, is_mirror, selects
-from meshfold.mesh.runtime.authorization import administers, require_action
+from meshfold.mesh.member.authorization import administers, require_action
+from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
+from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
 from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.exporter import Exporter
 from meshfold.mesh.sites.folder import LinkFolder, Settings
@@ -37,11 +35,13 @@ from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import LANES_MAX, Journal, open_journal
 from meshfold.mesh.sites.listener import serve
 from meshfold.mesh.sites.messages import WINDOW_BYTES, Answer, Ask
-from meshfold.mesh.sites.names import METADATA, address_of, mirror_of
 from meshfold.mesh.sites.parts import LinkNode
 from meshfold.mesh.sites.queries import SiteQueries
 from meshfold.mesh.sites.report import describe
 from meshfold.mesh.sites.rules import covered
+from meshfold.mesh.store.entry import ENTRY_BYTES_MAX
+from meshfold.mesh.store.messages import CHECKED_MAX, Check, Checked, from_document, to_document
+from meshfold.mesh.store.proofs import ASK_S
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.nats import check_urls
 from meshfold.security import Identity

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker.server import find_server, guarded
-from meshfold.mesh.files import write_private
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.transport.broker.server import find_server, guarded
 
 __all__ = ("serve",)
 

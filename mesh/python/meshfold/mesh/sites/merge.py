@@ -11,16 +11,16 @@ from meshfold._native import forget_producer
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import DecodeError, EncodeError, QueueFull, WiringError, WouldBlock
 from meshfold.core.model.registry import Action, Taint
-from meshfold.mesh.bridge import Bridge
-from meshfold.mesh.durable import Position, StoredBatch
-from meshfold.mesh.durable.latest import LatestRead
-from meshfold.mesh.durable.options import ReadOptions
-from meshfold.mesh.durable.values import Values
-from meshfold.mesh.runtime.audit_log import PENDING_EACH_MAX
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.member.audit_log import PENDING_EACH_MAX
+from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.sites.merge_rules import Merged, Written, merge
-from meshfold.mesh.sites.names import mirror_of
 from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.reader import SiteSource
+from meshfold.mesh.store import Position, StoredBatch
+from meshfold.mesh.store.latest import LatestRead
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.values import Values
 
 __all__ = ("Merge",)
 

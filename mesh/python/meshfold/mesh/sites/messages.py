@@ -9,9 +9,9 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeVar
 import msgspec
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, is_for_reader
-from meshfold.mesh.lineage import DEPTH_MAX
+from meshfold.mesh.protocol.lineage import DEPTH_MAX
 from meshfold.mesh.sites.rules import Budget
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, is_for_reader
 from meshfold.security.frame import Flags, Header
 
 __all__ = (

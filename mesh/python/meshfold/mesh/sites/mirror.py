@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.durable import Sections, StoredBatch
-from meshfold.mesh.durable.entry import unpack
 from meshfold.mesh.sites.messages import Parcel, encode
+from meshfold.mesh.store import Sections, StoredBatch
+from meshfold.mesh.store.entry import unpack
 from meshfold.security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
 __all__ = ("Mirrored", "split_frame", "unwrap", "wrap")

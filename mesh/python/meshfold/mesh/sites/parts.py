@@ -6,11 +6,11 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from meshfold.mesh.durable.routes import DurableRoutes
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("LinkNode", "Parts")
 

@@ -16,14 +16,13 @@ import msgspec
 from meshfold.core import Address
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable.messages import from_document
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
-from meshfold.mesh.lineage import DEPTH_MAX, filter_causes, unknown_event
+from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.protocol.lineage import DEPTH_MAX, filter_causes, unknown_event
+from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
 from meshfold.mesh.rpc.answer_checks import check_form
-from meshfold.mesh.runtime.authorization import require_action
 from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Answer, Ask
-from meshfold.mesh.sites.names import mirror_of
 from meshfold.mesh.sites.parts import LinkNode
+from meshfold.mesh.store.messages import from_document
 from meshfold.mesh.telemetry import merge
 from meshfold.security import Identity
 

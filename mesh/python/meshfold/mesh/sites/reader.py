@@ -12,15 +12,16 @@ import msgspec
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind
-from meshfold.mesh.durable import Follower, Position, StoredBatch
-from meshfold.mesh.durable.entry import Envelope, is_for_reader
-from meshfold.mesh.durable.entry_reader import Delivery
-from meshfold.mesh.durable.follower import TURN_FRAMES
-from meshfold.mesh.durable.messages import RouteState
+from meshfold.mesh.protocol.site_names import mirror_of
+from meshfold.mesh.protocol.vouchers import OpenVoucher
 from meshfold.mesh.sites.mirror import unwrap
-from meshfold.mesh.sites.names import mirror_of
 from meshfold.mesh.sites.parts import Parts
-from meshfold.mesh.sites.vouchers import OpenVoucher, Vouchers
+from meshfold.mesh.sites.vouchers import Vouchers
+from meshfold.mesh.store import Follower, Position, StoredBatch
+from meshfold.mesh.store.entry import Envelope, is_for_reader
+from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.follower import TURN_FRAMES
+from meshfold.mesh.store.messages import RouteState
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 
@@ -31,7 +32,7 @@ ANY_TOKEN: Final = 2**64
 
 
 class SiteSource:
-    """One route of another site. Implements `meshfold.mesh.durable.source.Source`.
+    """One route of another site. Implements `meshfold.mesh.store.source.Source`.
 
     :param site: its name, or `NAME@FINGERPRINT`
     :raises ConfigError: if the name is invalid

@@ -9,12 +9,12 @@ from typing import Any, Final
 import msgspec
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.durable.entry import unpack
+from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold.mesh.sites.endpoint import SILENT_INTERVALS
 from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.journal import Journal, Lane, open_journal
 from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, decode, events_of
-from meshfold.mesh.sites.names import METADATA, address_of, mirror_of
+from meshfold.mesh.store.entry import unpack
 from meshfold.security import Header
 from meshfold.security.tunnel import check_statement, link_id
 

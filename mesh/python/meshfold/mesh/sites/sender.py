@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from meshfold.mesh.durable.position import Seen
+from meshfold.mesh.protocol.site_names import address_of
 from meshfold.mesh.sites.journal import Journal, Lane
 from meshfold.mesh.sites.messages import (
     IN_FLIGHT_MAX,
@@ -23,8 +23,8 @@ from meshfold.mesh.sites.messages import (
     Receipt,
     short_voucher,
 )
-from meshfold.mesh.sites.names import address_of
 from meshfold.mesh.sites.rules import Rules, covered
+from meshfold.mesh.store.position import Seen
 
 __all__ = ("Sender",)
 

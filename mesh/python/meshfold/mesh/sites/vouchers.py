@@ -4,56 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from functools import lru_cache
-from typing import Annotated, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-import msgspec
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.durable.messages import from_document, to_document
-from meshfold.mesh.durable.proofs import ASK_S, PENDING_S
+from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold.mesh.store.messages import from_document, to_document
+from meshfold.mesh.store.proofs import ASK_S, PENDING_S
 from meshfold.security.voucher import Voucher
 
-__all__ = ("Keys", "OpenVoucher", "Vouch", "Vouched", "Vouchers")
+__all__ = ("Vouchers",)
 
 #: Answers that are remembered for one route.
 VOUCHERS_MAX: Final = 256
-
-
-class Vouch(msgspec.Struct, frozen=True):
-    """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
-
-    recipient: bytes
-    route: str
-    producer: bytes = b""
-    key_epochs: Annotated[bytes, msgspec.Meta(min_length=14, max_length=14)] = bytes(14)
-    #: the route's fencing token; a new one needs a new voucher
-    token: int = 0
-    voucher: bytes = b""
-
-
-class Vouched(msgspec.Struct):
-    """A voucher, or the reason why there will never be one."""
-
-    voucher: bytes = b""
-    refused: str = ""
-
-
-class OpenVoucher(msgspec.Struct, frozen=True):
-    """The query `site_open`."""
-
-    mirror: str
-    voucher: bytes
-    payloads: bool
-
-
-class Keys(msgspec.Struct):
-    """The keys of a voucher by class, or the reason why it is invalid."""
-
-    keys: dict[str, bytes] = {}
-    refused: str = ""
-
-    def __repr__(self) -> str:
-        return "Keys(REDACTED)"
 
 
 T = TypeVar("T", Vouched, Keys)

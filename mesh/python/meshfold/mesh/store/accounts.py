@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from meshfold.mesh.bridge.rate import RateMeter
-from meshfold.mesh.durable.entry_reader import Lag
-from meshfold.mesh.durable.follower import StoredBatch
-from meshfold.mesh.durable.outgoing import TAP_EVENTS_MAX
+from meshfold.mesh.live.rate import RateMeter
+from meshfold.mesh.store.entry_reader import Lag
+from meshfold.mesh.store.follower import StoredBatch
+from meshfold.mesh.store.outgoing import TAP_EVENTS_MAX
 
 __all__ = ("Account", "Accounts")
 

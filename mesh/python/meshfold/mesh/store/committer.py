@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.durable.cut_observers import CutObservers
-from meshfold.mesh.durable.downstream import poll_until
-from meshfold.mesh.durable.local_store import LocalStore
-from meshfold.mesh.durable.operator_states import OperatorStates
-from meshfold.mesh.durable.outbox import Outbox
-from meshfold.mesh.durable.row_log import Row
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.cut_observers import CutObservers
+from meshfold.mesh.store.downstream import poll_until
+from meshfold.mesh.store.local_store import LocalStore
+from meshfold.mesh.store.operator_states import OperatorStates
+from meshfold.mesh.store.outbox import Outbox
+from meshfold.mesh.store.row_log import Row
 
 if TYPE_CHECKING:
     from meshfold.core.actors.spec import Note

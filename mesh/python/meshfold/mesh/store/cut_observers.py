@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.mesh.durable.downstream import Downstream
-from meshfold.mesh.durable.stalls import Stalls
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.downstream import Downstream
+from meshfold.mesh.store.stalls import Stalls
 
 __all__ = ("CutObservers",)
 

@@ -15,12 +15,12 @@ from meshfold.core import Route
 from meshfold.core.errors import DecodeError, FrameRejected, GrantDenied, KeyMissing, SchemaMismatch
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.schema import rewrite_payloads
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, is_for_reader, unpack
-from meshfold.mesh.durable.entry_reader import Delivery, EntryReader, Lag
-from meshfold.mesh.durable.position import TIMES, Position
-from meshfold.mesh.durable.proofs import Proofs
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope, is_for_reader, unpack
+from meshfold.mesh.store.entry_reader import Delivery, EntryReader, Lag
+from meshfold.mesh.store.position import TIMES, Position
+from meshfold.mesh.store.proofs import Proofs
 from meshfold.security import Header, Identity, Opened
 from meshfold.security.chunks import Chunk, Reassembly
 from meshfold.security.epochs import unpack_vector

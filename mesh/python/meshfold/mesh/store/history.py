@@ -11,17 +11,17 @@ from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.durable.committer import Committer
-from meshfold.mesh.durable.downstream import Marks, poll_until
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.durable.follower import Follower, StoredBatch
-from meshfold.mesh.durable.incoming import DurableRead
-from meshfold.mesh.durable.messages import Anchor
-from meshfold.mesh.durable.options import ReadOptions
-from meshfold.mesh.durable.position import Position
-from meshfold.mesh.durable.source import Source
-from meshfold.mesh.durable.stalls import Stalls
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.downstream import Marks, poll_until
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.incoming import DurableRead
+from meshfold.mesh.store.messages import Anchor
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.source import Source
+from meshfold.mesh.store.stalls import Stalls
 
 __all__ = ("HistoryRead",)
 

@@ -13,15 +13,15 @@ from meshfold._native import forget_producer
 from meshfold.core import Event, Route
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.bridge.base import Bridge
-from meshfold.mesh.durable.accounts import Accounts
-from meshfold.mesh.durable.downstream import Downstream
-from meshfold.mesh.durable.entry_reader import Lag
-from meshfold.mesh.durable.follower import Follower, StoredBatch
-from meshfold.mesh.durable.options import ReadOptions
-from meshfold.mesh.durable.position import Position
-from meshfold.mesh.durable.source import Source
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.live.base import Bridge
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.accounts import Accounts
+from meshfold.mesh.store.downstream import Downstream
+from meshfold.mesh.store.entry_reader import Lag
+from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.source import Source
 
 __all__ = ("DurableRead",)
 

@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 from meshfold.core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold.core.ports import Message, TransportEvent
-from meshfold.mesh.durable.entry import LABEL_HEADER, Label
-from meshfold.mesh.durable.messages import Declared
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.entry import LABEL_HEADER, Label
+from meshfold.mesh.store.messages import Declared
 
 __all__ = ("FULL", "NO_CONSUMER", "NO_MESSAGE", "JetStream", "not_enabled")
 

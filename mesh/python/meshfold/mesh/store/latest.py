@@ -7,15 +7,15 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, GrantDenied
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.durable.follower import Follower, StoredBatch
-from meshfold.mesh.durable.incoming import DurableRead
-from meshfold.mesh.durable.options import ReadOptions
-from meshfold.mesh.durable.position import Position
-from meshfold.mesh.durable.snapshots import check_token, load_values
-from meshfold.mesh.durable.source import Source
-from meshfold.mesh.durable.values import Part
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.incoming import DurableRead
+from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.snapshots import check_token, load_values
+from meshfold.mesh.store.source import Source
+from meshfold.mesh.store.values import Part
 
 __all__ = ("LatestRead",)
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from meshfold._native import FileWriter
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
-from meshfold.mesh.durable.row_log import SALT_BYTES, Row, RowLog
+from meshfold.mesh.store.row_log import SALT_BYTES, Row, RowLog
 
 __all__ = ("LocalStore", "Totals")
 

@@ -18,11 +18,15 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
-from meshfold.mesh.durable.entry_reader import RETRY_S, EntryReader
-from meshfold.mesh.durable.follower import KEY_POLL_S, Follower, key_is_gone
-from meshfold.mesh.durable.jetstream import FULL, JetStream
-from meshfold.mesh.durable.messages import (
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.store.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
+from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
+from meshfold.mesh.store.follower import KEY_POLL_S, Follower, key_is_gone
+from meshfold.mesh.store.jetstream import FULL, JetStream
+from meshfold.mesh.store.messages import (
     Acknowledge,
     Anchor,
     Declared,
@@ -34,12 +38,8 @@ from meshfold.mesh.durable.messages import (
     from_document,
     to_document,
 )
-from meshfold.mesh.durable.position import Position
-from meshfold.mesh.durable.proofs import ASK_S, Proofs
-from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.proofs import ASK_S, Proofs
 from meshfold.security import Header, Identity, Opened
 from meshfold.security.stored import stored_address
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.payloads.messages import ChunkQuery
+from meshfold.mesh.live.payloads.messages import ChunkQuery
 
 __all__ = (
     "CHECKED_MAX",

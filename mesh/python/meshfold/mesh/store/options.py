@@ -8,8 +8,8 @@ from typing import Final, Literal
 
 from meshfold.consensus import Token
 from meshfold.core.errors import ConfigError, FrameRejected, WiringError
-from meshfold.mesh.durable.messages import SIZE_BYTES, SIZE_BYTES_MIN, Retention, from_document
-from meshfold.mesh.durations import parse_duration
+from meshfold.mesh.base.durations import parse_duration
+from meshfold.mesh.store.messages import SIZE_BYTES, SIZE_BYTES_MIN, Retention, from_document
 
 __all__ = ("ReadOptions", "ShareOptions")
 

@@ -13,10 +13,10 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
-from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX, pack
-from meshfold.mesh.durable.local_store import LocalStore, Totals
-from meshfold.mesh.durable.messages import Declared, Retention
-from meshfold.mesh.durable.row_log import Row
+from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
+from meshfold.mesh.store.local_store import LocalStore, Totals
+from meshfold.mesh.store.messages import Declared, Retention
+from meshfold.mesh.store.row_log import Row
 
 __all__ = ("Outbox", "Receipt")
 

@@ -14,15 +14,15 @@ from meshfold.core import EdgeCounters, Route
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, MeshfoldError, QueueFull, TooLarge, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.mesh.bridge.base import Bridge, Level
-from meshfold.mesh.durable.committer import Committer
-from meshfold.mesh.durable.entry import Envelope
-from meshfold.mesh.durable.log import DurableLog
-from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.snapshots import Snapshots
-from meshfold.mesh.durable.writer import CONFIRM_S, IDLE_S, RouteWriter
-from meshfold.mesh.reply import Reply
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.live.base import Bridge, Level
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.entry import Envelope
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.snapshots import Snapshots
+from meshfold.mesh.store.writer import CONFIRM_S, IDLE_S, RouteWriter
 
 __all__ = ("DurableShare",)
 

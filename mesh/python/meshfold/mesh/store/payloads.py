@@ -23,15 +23,15 @@ from meshfold.core.errors import (
 )
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.durable.entry import Envelope, Sections, unpack
-from meshfold.mesh.durable.jetstream import NO_MESSAGE
-from meshfold.mesh.durable.log import DurableLog
-from meshfold.mesh.durable.messages import Declared, FetchChunk, chunk_id, from_document, to_document
-from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.proofs import ASK_S
-from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
+from meshfold.mesh.live.payloads.messages import ChunkPart, ChunkQuery
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.entry import Envelope, Sections, unpack
+from meshfold.mesh.store.jetstream import NO_MESSAGE
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.messages import Declared, FetchChunk, chunk_id, from_document, to_document
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.proofs import ASK_S
 from meshfold.security import Identity, Opened
 from meshfold.security.stored import chunk_address
 

@@ -15,10 +15,10 @@ from typing import Final
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable.entry_reader import Delivery
-from meshfold.mesh.durable.messages import Proof, Prove, Writer, from_document, to_document
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.messages import Proof, Prove, Writer, from_document, to_document
 from meshfold.security import Grant, Identity
 from meshfold.security.stored import StoreCheckpoint
 

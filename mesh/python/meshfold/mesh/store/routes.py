@@ -11,23 +11,23 @@ from meshfold.core import Address, Event, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge import Bridge, OutgoingBridge
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.durable.committer import Committer
-from meshfold.mesh.durable.history import HistoryRead
-from meshfold.mesh.durable.incoming import DurableRead
-from meshfold.mesh.durable.latest import LatestRead
-from meshfold.mesh.durable.local_store import LocalStore
-from meshfold.mesh.durable.log import DurableLog
-from meshfold.mesh.durable.messages import Acknowledge, from_document
-from meshfold.mesh.durable.options import ReadOptions, ShareOptions
-from meshfold.mesh.durable.outgoing import DurableShare
-from meshfold.mesh.durable.payloads import StoredPayloads
-from meshfold.mesh.durable.source import Source
-from meshfold.mesh.durable.writer import RouteWriter
-from meshfold.mesh.enrolment.link_grants import carries
+from meshfold.mesh.live import Bridge, OutgoingBridge
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.enrolment.link_grants import carries
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.history import HistoryRead
+from meshfold.mesh.store.incoming import DurableRead
+from meshfold.mesh.store.latest import LatestRead
+from meshfold.mesh.store.local_store import LocalStore
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.messages import Acknowledge, from_document
+from meshfold.mesh.store.options import ReadOptions, ShareOptions
+from meshfold.mesh.store.outgoing import DurableShare
+from meshfold.mesh.store.payloads import StoredPayloads
+from meshfold.mesh.store.source import Source
+from meshfold.mesh.store.writer import RouteWriter
 from meshfold.security import Identity
 
 __all__ = ("DurableRoutes",)

@@ -12,14 +12,14 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged, StoreUnavailable
-from meshfold.mesh.durable.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
-from meshfold.mesh.durable.entry_reader import RETRY_S
-from meshfold.mesh.durable.log import DurableLog
-from meshfold.mesh.durable.messages import Declared
-from meshfold.mesh.durable.outbox import Outbox, Receipt
-from meshfold.mesh.durable.position import Position
-from meshfold.mesh.durable.row_log import Row
 from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
+from meshfold.mesh.store.entry_reader import RETRY_S
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.messages import Declared
+from meshfold.mesh.store.outbox import Outbox, Receipt
+from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.row_log import Row
 from meshfold.security.stored import StoreCheckpoint
 
 __all__ = ("Sender",)

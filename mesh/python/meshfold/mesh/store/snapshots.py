@@ -11,15 +11,15 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, TooLarge
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope, Sections
-from meshfold.mesh.durable.entry_reader import RETRY_S
-from meshfold.mesh.durable.follower import Follower, StoredBatch
-from meshfold.mesh.durable.log import DurableLog
-from meshfold.mesh.durable.outbox import Outbox
-from meshfold.mesh.durable.source import Source
-from meshfold.mesh.durable.values import FENCE, Values
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.voter_client import TRANSIENT
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope, Sections
+from meshfold.mesh.store.entry_reader import RETRY_S
+from meshfold.mesh.store.follower import Follower, StoredBatch
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.outbox import Outbox
+from meshfold.mesh.store.source import Source
+from meshfold.mesh.store.values import FENCE, Values
 
 __all__ = ("Snapshots", "check_token", "load_values")
 

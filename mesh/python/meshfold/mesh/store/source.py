@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any, Literal, Protocol
 
 from meshfold.core import Route
-from meshfold.mesh.durable.follower import Follower
-from meshfold.mesh.durable.messages import RouteState
-from meshfold.mesh.durable.position import Position
+from meshfold.mesh.store.follower import Follower
+from meshfold.mesh.store.messages import RouteState
+from meshfold.mesh.store.position import Position
 
 __all__ = ("Source",)
 

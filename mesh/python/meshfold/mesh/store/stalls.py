@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from meshfold.core.kernel.queue_note import QueueNote
-from meshfold.mesh.durable.downstream import finished_events
+from meshfold.mesh.store.downstream import finished_events
 
 __all__ = ("Stalls",)
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from meshfold.mesh.durable.follower import StoredBatch
-from meshfold.mesh.durable.position import SOURCES_MAX
+from meshfold.mesh.store.follower import StoredBatch
+from meshfold.mesh.store.position import SOURCES_MAX
 
 __all__ = ("TaskTokens",)
 

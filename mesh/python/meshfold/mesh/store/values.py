@@ -13,10 +13,10 @@ from typing import Annotated, Final
 import msgspec
 from meshfold._native import newest_in_batch
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Sections
-from meshfold.mesh.durable.follower import StoredBatch
-from meshfold.mesh.durable.position import Position
-from meshfold.mesh.durable.task_tokens import TaskTokens
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Sections
+from meshfold.mesh.store.follower import StoredBatch
+from meshfold.mesh.store.position import Position
+from meshfold.mesh.store.task_tokens import TaskTokens
 
 __all__ = ("FENCE", "Part", "Values")
 

@@ -15,9 +15,9 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.policy import FlowPolicy
-from meshfold.mesh.bridge import Bridge
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 
 __all__ = ("ReaderWindow",)

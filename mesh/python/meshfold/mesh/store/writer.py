@@ -13,14 +13,14 @@ from typing import Any, Final
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.durable.committer import Committer
-from meshfold.mesh.durable.entry import Batch, Envelope
-from meshfold.mesh.durable.log import DurableLog
-from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.outbox import Outbox
-from meshfold.mesh.durable.row_log import Row
-from meshfold.mesh.durable.sender import Sender
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.committer import Committer
+from meshfold.mesh.store.entry import Batch, Envelope
+from meshfold.mesh.store.log import DurableLog
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.outbox import Outbox
+from meshfold.mesh.store.row_log import Row
+from meshfold.mesh.store.sender import Sender
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 

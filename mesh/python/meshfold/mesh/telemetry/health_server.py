@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.forks import register_after_fork
+from meshfold.mesh.base.forks import register_after_fork
 
 __all__ = ("HealthServer", "Page", "PageRequest")
 

@@ -17,7 +17,7 @@ from urllib.parse import ParseResult
 import msgspec
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
-from meshfold.mesh.forks import register_after_fork
+from meshfold.mesh.base.forks import register_after_fork
 from meshfold.mesh.transport.reader import MessageReader
 from nats import errors
 from nats.aio.client import Client

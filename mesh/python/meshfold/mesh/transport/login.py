@@ -15,8 +15,8 @@ from typing import Any, Self
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.broker.jwt import key_text
-from meshfold.mesh.files import read_named_text
+from meshfold.mesh.base.files import read_named_text
+from meshfold.mesh.transport.broker.jwt import key_text
 
 __all__ = ("Login", "check_login", "jwt_expiry_s", "login_faults", "read_seed", "tls_context")
 

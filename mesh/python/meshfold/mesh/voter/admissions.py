@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named
-from meshfold.mesh.enrolment.join_server import JoinServer
-from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.member.authorization import require_admin
+from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named
+from meshfold.mesh.member.enrolment.join_server import JoinServer
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.authorization import require_admin
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_handlers import GrantHandlers
 from meshfold.mesh.voter.invite_log import InviteLog

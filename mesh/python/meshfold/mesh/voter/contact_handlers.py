@@ -13,14 +13,14 @@ from itertools import product
 from typing import Any, Final
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.bridge.bridges import Bridges
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.authorization import grants_about, require_action
+from meshfold.mesh.member.directory import HEARTBEAT_S
+from meshfold.mesh.member.member_list import PAGE_MAX, Entry
+from meshfold.mesh.member.route_claims import USES, RouteUse, parse_address
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Handler, Responder
-from meshfold.mesh.runtime.authorization import grants_about, require_action
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.member_list import PAGE_MAX, Entry
-from meshfold.mesh.runtime.route_claims import USES, RouteUse, parse_address
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.member_publisher import MemberPublisher
 from meshfold.mesh.voter.member_registry import MemberRegistry

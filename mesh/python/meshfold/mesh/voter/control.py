@@ -9,13 +9,13 @@ from typing import Any, Final
 from meshfold.consensus import Elections, RaftLog
 from meshfold.core.errors import ConfigError, NoQuorum, NotLeader, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment import AuthorityFolder
+from meshfold.mesh.member.authorization import require_action, require_admin
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handler, Responder
-from meshfold.mesh.runtime.authorization import require_action, require_admin
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
 from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
 from meshfold.mesh.voter.log_handlers import LogHandlers

@@ -15,15 +15,15 @@ from typing import Final
 
 from meshfold.core import escape_token
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.enrolment import AuthorityFolder, capabilities_for
-from meshfold.mesh.enrolment.local_enrolment import (
+from meshfold.mesh.member.enrolment import AuthorityFolder, capabilities_for
+from meshfold.mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
     extension_ms,
     narrow_login,
     sign_login,
 )
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, Identity
 

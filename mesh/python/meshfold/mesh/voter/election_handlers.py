@@ -13,11 +13,11 @@ from typing import Any, Final
 from meshfold.consensus import LEASE_S, Busy, Elections, Holder, Leadership, check_lease, election_address
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.authorization import require_action, require_admin
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import TaskName, require_work
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import require_action, require_admin
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import TaskName, require_work
-from meshfold.mesh.subjects import GROUP
 from meshfold.security import Identity
 from meshfold.security.leadership import sign_leadership
 
@@ -117,7 +117,7 @@ class ElectionHandlers:
 
     async def task_runner(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `task_runner`: who runs the task whose events have the id `producer`."""
-        from meshfold.mesh.durable import Origin
+        from meshfold.mesh.store import Origin
 
         self._require_any_grant(sender)
         for one in await self._elections.all():

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from meshfold.mesh.enrolment.local_enrolment import OPERATOR
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.directory import HEARTBEAT_S
+from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
 from meshfold.security import Identity

@@ -11,8 +11,8 @@ import asyncio
 import json
 from typing import Final
 
-from meshfold.mesh.enrolment.local_enrolment import operator_of
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.enrolment.local_enrolment import operator_of
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked, logged_grant
 from meshfold.mesh.voter.policy_store import NEXT_KEY

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import (
     GRANTS,

@@ -21,18 +21,18 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Versioned
-from meshfold.mesh.enrolment.link_grants import is_link_grant
-from meshfold.mesh.records import possession_request
-from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.responder import Handlers, Responder
-from meshfold.mesh.runtime.authorization import (
+from meshfold.mesh.member.authorization import (
     administers,
     holds_action,
     patterns_of,
     require_action,
     require_admin,
 )
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.enrolment.link_grants import is_link_grant
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import possession_request
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Handlers, Responder
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default, is_revoked, logged_grants
 from meshfold.mesh.voter.former_issuers import copies_of

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 from meshfold.core.errors import NoQuorum
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.invites import KEPT_MS, Admission, Invite
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import seal_secret, unseal_secret
 

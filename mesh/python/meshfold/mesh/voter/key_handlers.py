@@ -21,13 +21,13 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.authorization import require_admin
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.route_claims import parse_address
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.runtime.authorization import require_admin
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.route_claims import parse_address
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.security import Identity
 from meshfold.security.capability import check_pattern

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from meshfold._native import crc32c
 from meshfold.core.errors import StoreDamaged
-from meshfold.mesh.files import write_private
+from meshfold.mesh.base.files import write_private
 
 __all__ = ("LastSigned", "Rank")
 

@@ -22,10 +22,10 @@ from meshfold.core.errors import FrameRejected, GrantDenied, QueueFull, WiringEr
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Change, Versioned
-from meshfold.mesh.records import VALUE_BYTES_MAX
+from meshfold.mesh.member.authorization import administers
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import administers
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Identity
 

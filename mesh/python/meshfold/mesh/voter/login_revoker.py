@@ -18,11 +18,11 @@ from typing import Final
 
 from meshfold.core.errors import MeshfoldError, NotLeader, TransportTimeout
 from meshfold.core.ports import TransportEvent
-from meshfold.mesh.broker import account_update_subject
-from meshfold.mesh.enrolment.authority_folder import LOGIN_S_MAX
+from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.transport import NatsTransport
+from meshfold.mesh.transport.broker import account_update_subject
 from meshfold.mesh.voter.control import Control
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.policy_record import GRACE_MS_MAX

@@ -10,9 +10,9 @@ from typing import Any
 
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.authorization import require_action, require_admin
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.runtime.authorization import require_action, require_admin
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.member_registry import FORMER, PREFIX
 from meshfold.security import Grant, Identity

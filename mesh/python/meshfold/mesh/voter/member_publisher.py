@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from meshfold.mesh.runtime.directory import HEARTBEAT_S
-from meshfold.mesh.runtime.member_list import WAIT_S, Entry, MemberList
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.directory import HEARTBEAT_S
+from meshfold.mesh.member.member_list import WAIT_S, Entry, MemberList
+from meshfold.mesh.member.runtime import Runtime
 
 __all__ = ("MemberPublisher",)
 

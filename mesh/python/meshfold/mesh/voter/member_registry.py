@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Identity
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Versioned
-from meshfold.mesh.enrolment.link_grants import carried, carries
+from meshfold.mesh.member.enrolment.link_grants import carried, carries
 from meshfold.security import Epochs, Grant, Identity, PolicyRecord
 from meshfold.security.capability import pattern_covers
 from meshfold.security.epochs import DEPTH

@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple
 from meshfold.consensus import RaftLog
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader
-from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.last_signed import LastSigned, Rank
 from meshfold.mesh.voter.policy_rules import ended_revocations, follows
 from meshfold.mesh.voter.raft_transport import raft_id

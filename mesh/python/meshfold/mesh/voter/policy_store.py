@@ -15,10 +15,10 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, NoQuorum, QueueFull, WiringError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Versioned
-from meshfold.mesh.enrolment.voter_state import VoterState
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import GRANTS
 from meshfold.mesh.voter.key_rotation import RotationPlan
 from meshfold.mesh.voter.last_signed import Rank

@@ -14,9 +14,9 @@ from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.sealed_messages import seal_message
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from meshfold.security.channel import Channel
 from meshfold.security.channel_table import ROTATE_MS

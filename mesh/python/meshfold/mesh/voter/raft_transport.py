@@ -19,9 +19,9 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.mesh.voter.raft_channels import RaftChannels
 from meshfold.security import Identity
 from meshfold.security.channel import REQUEST

@@ -20,9 +20,11 @@ from meshfold.consensus.key_values import KeyValues
 from meshfold.consensus.new_group import read_replica, write_group
 from meshfold.core import SystemClock
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import (
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.enrolment import (
     AuthorityFolder,
     Enrolment,
     MemberFolder,
@@ -30,10 +32,8 @@ from meshfold.mesh.enrolment import (
     enrol_locally,
     identity_of,
 )
-from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
-from meshfold.mesh.files import write_private
-from meshfold.mesh.runtime.directory import Directory
-from meshfold.mesh.runtime.known_voters import KnownVoters
+from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
+from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.voter.invite_log import INVITES
 from meshfold.mesh.voter.policy_rules import shreddable_below
 from meshfold.mesh.voter.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY

@@ -11,11 +11,11 @@ import msgspec
 from meshfold.consensus import Elections
 from meshfold.core.errors import QueueFull
 from meshfold.core.model.registry import Action
-from meshfold.mesh.records import convert
+from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import TaskName, require_work
+from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import require_action
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import TaskName, require_work
 from meshfold.security import Identity
 
 __all__ = ("RosterHandlers",)

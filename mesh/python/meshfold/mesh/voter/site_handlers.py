@@ -7,12 +7,11 @@ from typing import Any, Final
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, GrantDenied, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable.messages import from_document, to_document
-from meshfold.mesh.enrolment.link_grants import carries, is_mirror
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.sites.names import mirror_of
-from meshfold.mesh.sites.vouchers import Keys, OpenVoucher, Vouch, Vouched
+from meshfold.mesh.member.enrolment.link_grants import carries
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
+from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
+from meshfold.mesh.store.messages import from_document, to_document
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.security import Identity

@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any, Final
 
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.security import Authority, Identity, IssuerCertificate
 from meshfold.security.voter_list import VOTERS_MAX, Voter, VoterList
 

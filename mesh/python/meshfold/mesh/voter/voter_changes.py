@@ -21,14 +21,14 @@ from typing import Any, Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
-from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.member.authorization import require_admin
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.grace import check_grace
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.voter_list_sync import VoterListSync
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import require_admin
-from meshfold.mesh.runtime.grace import check_grace
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.voter_list_sync import VoterListSync
-from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.former_issuers import FormerIssuers
 from meshfold.mesh.voter.policy_store import NEXT_KEY, VOTERS_KEY

@@ -14,9 +14,9 @@ from meshfold.consensus import RaftLog, SoloLog, Wire
 from meshfold.consensus.new_group import write_group
 from meshfold.core.errors import ConfigError
 from meshfold.core.files import sync_path
-from meshfold.mesh.files import write_private
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.security import Identity
 from meshfold.security.keys import destroy

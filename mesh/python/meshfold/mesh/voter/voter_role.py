@@ -9,12 +9,12 @@ from meshfold.consensus import SoloLog
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.member.authorization import require_action, require_admin
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import require_action, require_admin
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.voter_list_sync import VoterListSync
 from meshfold.mesh.voter.voter_log import erase_keys, group_folder, is_solo
 from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Identity

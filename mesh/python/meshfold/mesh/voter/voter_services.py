@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import LogStatus, Subscribed, TransportEvent
-from meshfold.mesh.bridge.bridges import Bridges
-from meshfold.mesh.enrolment.voter_state import VoterState
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.mesh.voter.admissions import Admissions
 from meshfold.mesh.voter.contact_handlers import ContactHandlers
 from meshfold.mesh.voter.control import Control, LeaderHandlers

@@ -11,8 +11,8 @@ from typing import Final
 from meshfold.consensus import Candidate, Lease
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged
-from meshfold.mesh.durable import DurableLog, Position
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.work.journal import Journal
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.outputs import Outputs

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
-from meshfold.mesh.durable import DurableLog, Follower, Origin, Sections, StoredBatch
+from meshfold.mesh.store import DurableLog, Follower, Origin, Sections, StoredBatch
 from meshfold.mesh.work.local_copy import LocalCopy
 from meshfold.mesh.work.records import JournalState, Output, Record, next_number
 from meshfold.mesh.work.task import TaskSpec

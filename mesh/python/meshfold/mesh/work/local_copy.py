@@ -10,11 +10,11 @@ import msgspec
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
-from meshfold.mesh.durable import DurableLog, Sections
-from meshfold.mesh.durable.entry import Envelope, pack, unpack
-from meshfold.mesh.durable.local_store import LocalStore, Totals
-from meshfold.mesh.durable.row_log import Row
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store import DurableLog, Sections
+from meshfold.mesh.store.entry import Envelope, pack, unpack
+from meshfold.mesh.store.local_store import LocalStore, Totals
+from meshfold.mesh.store.row_log import Row
 from meshfold.mesh.work.records import JournalState, Record
 
 __all__ = ("LocalCopy",)

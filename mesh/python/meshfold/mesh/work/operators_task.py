@@ -14,7 +14,7 @@ from meshfold._native import checkpoint_rows, known_routes, pack_event, publishe
 from meshfold.core import Event, Graph, ManualClock, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.operator import folds_of, restore_operator
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
 __all__ = ("Build", "OperatorsTask", "Wiring", "singleton_spec")

@@ -7,8 +7,8 @@ from typing import Any
 
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.routes import DurableRoutes
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("Outputs",)
 

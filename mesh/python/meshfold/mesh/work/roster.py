@@ -8,9 +8,9 @@ from typing import Final
 
 import msgspec
 from meshfold.core.errors import TransportTimeout
-from meshfold.mesh.records import convert
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.work_names import TaskName
 from meshfold.mesh.work.placement import place
 
 __all__ = ("Roster", "TaskReport")

@@ -19,7 +19,7 @@ from meshfold._native import pack_events, partition_events, plain_scalar, unpack
 from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.operators.expressions import Expr
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.operators_task import OperatorsTask, Wiring
 from meshfold.mesh.work.records import Output
 from meshfold.mesh.work.task import FRAME_BYTES, STATE_BYTES_MAX, Task, TaskContext, TaskSpec

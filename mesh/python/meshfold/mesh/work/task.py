@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import WiringError
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.work.records import Output
 
 __all__ = ("FRAME_BYTES", "STATE_BYTES_MAX", "Task", "TaskContext", "TaskSpec", "incomplete_input")

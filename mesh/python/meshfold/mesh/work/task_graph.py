@@ -14,7 +14,7 @@ from meshfold.core import Graph, Route, Schema
 from meshfold.core.errors import StoreDamaged, TooLarge, WiringError
 from meshfold.core.links.tap import Tap
 from meshfold.core.ports import Clock
-from meshfold.mesh.durable import Origin
+from meshfold.mesh.store import Origin
 from meshfold.mesh.work.records import Output
 from meshfold.mesh.work.task import TaskContext, TaskSpec
 

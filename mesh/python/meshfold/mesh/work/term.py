@@ -12,11 +12,11 @@ from meshfold.core import Event
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged, StoreUnavailable
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.durable import DurableLog, Follower, StoredBatch
-from meshfold.mesh.durable.accounts import Accounts
-from meshfold.mesh.durable.entry import SNAPSHOT_SCHEMA, Envelope
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.voter_client import TRANSIENT
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store import DurableLog, Follower, StoredBatch
+from meshfold.mesh.store.accounts import Accounts
+from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope
 from meshfold.mesh.work.journal import Journal
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import Output

@@ -13,14 +13,14 @@ from meshfold.consensus import Candidate
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable import Retention
-from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.routes import DurableRoutes
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import require_work
+from meshfold.mesh.store import Retention
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.mesh.work.candidacy import Candidacy, may_pass
 from meshfold.mesh.work.journal import journal_bytes
 from meshfold.mesh.work.local_copy import LocalCopy

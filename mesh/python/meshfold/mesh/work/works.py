@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from meshfold.core.errors import WiringError
-from meshfold.mesh.durable.options import ShareOptions
-from meshfold.mesh.durable.routes import DurableRoutes
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work

@@ -20,12 +20,12 @@ def main() -> None:
     # The image blocks SIGTERM while Python starts, so that it is kept until now.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     try:
-        from meshfold.mesh.cli.interrupts import exit_on_interrupt
+        from meshfold.ops.cli.interrupts import exit_on_interrupt
 
         # Imports create many objects and no garbage. Without this, the collector would examine them again and again.
         gc.disable()
         with exit_on_interrupt():
-            from meshfold.mesh.cli.app import run
+            from meshfold.ops.cli.app import run
 
         gc.freeze()
         gc.enable()

@@ -12,7 +12,8 @@ from typing import Annotated, Any
 import typer
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.model.registry import ExitCode
-from meshfold.mesh.cli import (
+from meshfold.mesh.protocol.flow_totals import backlog_text, behind_text, refetched_text
+from meshfold.ops.cli import (
     backup,
     control,
     grants,
@@ -35,14 +36,13 @@ from meshfold.mesh.cli import (
     ui,
     voter_commands,
 )
-from meshfold.mesh.cli.ask_all import exit_code, unanswered
-from meshfold.mesh.cli.audit import log
-from meshfold.mesh.cli.causes import cause_lines, retention_hint, silent_in
-from meshfold.mesh.cli.completion import completion, prepare
-from meshfold.mesh.cli.console.listener import listen_on
-from meshfold.mesh.cli.interrupts import exit_on_interrupt
-from meshfold.mesh.cli.options import AsJson, Call, HealthListen, LogFormat, LogLevel, on_mesh
-from meshfold.mesh.cli.support import (
+from meshfold.ops.cli.ask_all import exit_code, unanswered
+from meshfold.ops.cli.audit import log
+from meshfold.ops.cli.causes import cause_lines, retention_hint, silent_in
+from meshfold.ops.cli.completion import completion, prepare
+from meshfold.ops.cli.interrupts import exit_on_interrupt
+from meshfold.ops.cli.options import AsJson, Call, HealthListen, LogFormat, LogLevel, on_mesh
+from meshfold.ops.cli.support import (
     configure_logs,
     drop_unwritable_output,
     emit,
@@ -53,7 +53,7 @@ from meshfold.mesh.cli.support import (
     say,
     standard_streams,
 )
-from meshfold.mesh.flow_totals import backlog_text, behind_text, refetched_text
+from meshfold.ops.console.listener import listen_on
 
 __all__ = ("app", "run")
 
@@ -126,8 +126,8 @@ def up(
     with exit_on_interrupt():
         import asyncio
 
-        from meshfold.mesh.up.supervisor import Supervisor
-        from meshfold.mesh.up.view import render
+        from meshfold.ops.demo.supervisor import Supervisor
+        from meshfold.ops.demo.view import render
 
     configure_logs(log_level, log_format)
     for_s = None if for_ is None else parse_duration(for_, "--for")
@@ -273,7 +273,7 @@ def doctor(
 
     Example: meshfold doctor --monitor http://127.0.0.1:8222
     """
-    from meshfold.mesh.cli.checks import run_checks
+    from meshfold.ops.cli.checks import run_checks
 
     checks = run_checks(call, monitor)
     call.emit(
@@ -296,7 +296,7 @@ def version(as_json: AsJson = False) -> None:
     from importlib.metadata import version as installed
 
     from meshfold._native import VERSION
-    from meshfold.mesh.broker import server_version
+    from meshfold.mesh.transport.broker import server_version
 
     try:
         server = server_version()
@@ -314,67 +314,9 @@ def schema() -> None:
     """
     import json
 
-    from meshfold.mesh.config import json_schema
+    from meshfold.mesh.member.config import json_schema
 
     put(json.dumps(json_schema(), indent=2) + "\n")
-
-
-@app.command()
-def bench(
-    what: Annotated[str, typer.Argument(help="local, actors, seal, mesh, durable or all")] = "all",
-    quick: Annotated[bool, typer.Option(help="one short run of each")] = False,
-    peers: Annotated[bool, typer.Option(help="other libraries beside it, those that are installed")] = False,
-    as_json: AsJson = False,
-) -> None:
-    """Measure, as ratios to a plain-Python reference of the same run.
-
-    Example: meshfold bench local --quick
-    """
-    from meshfold.mesh.bench import actors, durable, failover, growth, latency, local, operators, seal, wire
-    from meshfold.mesh.bench.peers import with_peers
-    from meshfold.mesh.bench.reference import run_cases, run_figures
-
-    suites = {
-        "local": (*local.LOCAL_CASES, *operators.OPERATOR_CASES),
-        "actors": actors.ACTOR_CASES,
-        "seal": seal.SEAL_CASES,
-        "mesh": wire.WIRE_CASES,
-        "durable": (),
-    }
-    cases = [case for suite in suites.values() for case in suite] if what == "all" else suites.get(what)
-    if cases is None:
-        raise ConfigError(
-            f"no benchmark {what!r}", fix="local, actors, seal, mesh, durable or all", item=what
-        )
-    beside, missing = with_peers(cases) if peers and what not in ("mesh", "durable") else (cases, [])
-    results = run_cases(beside, quick=quick)
-    if what in ("local", "all"):
-        results += run_figures(growth.GROWTH_FIGURES, quick=quick)
-    if what in ("actors", "all"):
-        results += run_figures(actors.ACTOR_FIGURES, quick=quick, runs=1)
-    if what in ("mesh", "all"):
-        latencies, absent = latency.run_latency(quick=quick, peers=peers)
-        results, missing = results + latencies + failover.run_failover(quick=quick), missing + absent
-    if what in ("durable", "all"):
-        results += run_cases(durable.durable_cases(peers=peers), quick=quick, runs=3)
-        results += run_figures(durable.DURABLE_FIGURES, quick=quick)
-    document = {"results": [result.document() for result in results], "missing": missing}
-    emit(
-        document,
-        as_json=as_json,
-        lines=lambda found: [
-            *(_measured(row) for row in found["results"]),
-            *found["missing"],
-        ],
-    )
-
-
-def _measured(row: dict[str, Any]) -> str:
-    if row["wanted"] is not None:
-        kept = "" if row["value"] <= row["wanted"] else ", and is above it"
-        return f"{row['case']:<40} {row['value']:>12,.2f} {row['unit']:<11} at most {row['wanted']:g} is wanted{kept}"
-    ratios = ", ".join(f"{ratio:.3f}x {name}" for name, ratio in row["ratio"].items())
-    return f"{row['case']:<40} {row['value']:>12,.0f} {row['unit']:<11} {ratios}"
 
 
 def run() -> None:

@@ -8,8 +8,8 @@ from typing import Annotated, Any
 
 import typer
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, unanswered
-from meshfold.mesh.cli.options import Call, on_mesh
+from meshfold.ops.cli.ask_all import ask_everyone, exit_code, unanswered
+from meshfold.ops.cli.options import Call, on_mesh
 
 __all__ = ("log",)
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from meshfold.mesh.cli.members import Folder, PassphraseFile, root_lock
-from meshfold.mesh.cli.options import AsJson
-from meshfold.mesh.cli.support import emit
-from meshfold.mesh.cli.voter_commands import KeyFile, PolicyFile, read_policy
-from meshfold.mesh.files import as_config_error, read_named, write_private
+from meshfold.mesh.base.files import as_config_error, read_named, write_private
+from meshfold.ops.cli.members import Folder, PassphraseFile, root_lock
+from meshfold.ops.cli.options import AsJson
+from meshfold.ops.cli.support import emit
+from meshfold.ops.cli.voter_commands import KeyFile, PolicyFile, read_policy
 
 __all__ = ("backup", "restore")
 
@@ -29,7 +29,7 @@ def backup(
 
     Example: meshfold backup mesh.backup --dir ./mesh --key-file ./root.key
     """
-    from meshfold.mesh.deploy.backup import create_backup
+    from meshfold.ops.deploy.backup import create_backup
 
     with as_config_error("create the backup"):
         data = create_backup(folder, root_lock(passphrase_file, key_file, new=False))
@@ -56,8 +56,8 @@ def restore(
 
     Example: meshfold restore mesh.backup --dir ./mesh --key-file ./root.key --yes
     """
-    from meshfold.mesh.deploy.backup import BACKUP_BYTES_MAX, restore_backup
     from meshfold.mesh.voter.rebuild import MAY_BE_LOST
+    from meshfold.ops.deploy.backup import BACKUP_BYTES_MAX, restore_backup
 
     data, lock = read_named(file, BACKUP_BYTES_MAX, "FILE"), root_lock(passphrase_file, key_file, new=False)
     with as_config_error("restore the backup"):

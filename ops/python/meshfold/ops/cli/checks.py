@@ -13,8 +13,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.broker import find_server, server_version
-from meshfold.mesh.cli.mesh_checks import (
+from meshfold.mesh.telemetry import TelemetrySettings, require_exporter
+from meshfold.mesh.transport.broker import find_server, server_version
+from meshfold.ops.cli.mesh_checks import (
     backlog_check,
     check,
     clock_check,
@@ -29,9 +30,8 @@ from meshfold.mesh.cli.mesh_checks import (
     store_check,
     voters_check,
 )
-from meshfold.mesh.cli.monitor import monitor_check, server_info
-from meshfold.mesh.cli.options import Call
-from meshfold.mesh.telemetry import TelemetrySettings, require_exporter
+from meshfold.ops.cli.monitor import monitor_check, server_info
+from meshfold.ops.cli.options import Call
 
 __all__ = ("DISK_BYTES_MIN", "exporter_check", "run_checks", "spans_check")
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 import typer.completion
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.support import put
+from meshfold.ops.cli.support import put
 
 __all__ = ("completion", "prepare")
 

@@ -6,8 +6,8 @@ from typing import Annotated, Any, Final
 
 import typer
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.voters import ask_voters
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.voters import ask_voters
 
 __all__ = ("app",)
 

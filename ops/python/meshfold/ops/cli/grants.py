@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from meshfold.core import Action, Address, unescape_token
 from meshfold.core.errors import ConfigError, WiringError
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.support import parse_duration
-from meshfold.mesh.cli.voters import ask_voters, change_policy
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.support import parse_duration
+from meshfold.ops.cli.voters import ask_voters, change_policy
 
 if TYPE_CHECKING:
-    from meshfold.mesh.context import Context
+    from meshfold.mesh.member.context import Context
     from meshfold.security import Caveat
 
 __all__ = (
@@ -129,8 +129,8 @@ def issue(
 
     Example: meshfold grant issue outsider edge/host/cpu --action META_READ --action PAYLOAD_OPEN
     """
-    from meshfold.mesh.cli.issuer_context import issuing_context
-    from meshfold.mesh.enrolment import AuthorityFolder
+    from meshfold.mesh.member.enrolment import AuthorityFolder
+    from meshfold.ops.cli.issuer_context import issuing_context
     from meshfold.security import Capability, Caveat, CaveatKind
     from meshfold.security.key_tree import path_of
 
@@ -186,7 +186,7 @@ async def key_of(node: Any, chosen: Context, name: str) -> bytes:
     :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
     """
     from meshfold.core.errors import FrameRejected
-    from meshfold.mesh.enrolment import identity_of
+    from meshfold.mesh.member.enrolment import identity_of
 
     recorded = bytes.fromhex((await ask_voters(node, "member", {"name": name}))["identity"])
     if not recorded:
@@ -263,7 +263,7 @@ def attenuate(
 
     Example: meshfold grant attenuate 3f2a edc0... edge/host/cpu --action META_READ --for 1h --dir ./node
     """
-    from meshfold.mesh.enrolment import attenuate_from
+    from meshfold.mesh.member.enrolment import attenuate_from
 
     actions = _action(action)
     text = pattern_of(pattern, actions)

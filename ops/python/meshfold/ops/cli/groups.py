@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from meshfold.mesh.runtime.work_names import TaskName
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.subjects import GROUP
 
 __all__ = ("groups_of", "problems_of")
 

@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final
 import typer
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import ExitCode
-from meshfold.mesh.cli.options import AsJson
-from meshfold.mesh.cli.support import emit
+from meshfold.ops.cli.options import AsJson
+from meshfold.ops.cli.support import emit
 
 __all__ = ("ask_health", "health")
 
@@ -52,7 +52,7 @@ def health(
 
     Example: meshfold node health --health-listen 127.0.0.1:8080
     """
-    from meshfold.mesh.config import load_settings
+    from meshfold.mesh.member.config import load_settings
 
     chosen = load_settings(config, options={"health_listen": listen}).health_listen
     if chosen is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.context import Context
+from meshfold.mesh.member.context import Context
 
 __all__ = ("issuing_context",)
 

@@ -7,9 +7,9 @@ from typing import Annotated, Any
 
 import typer
 from meshfold.core import Address
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.support import say
-from meshfold.mesh.cli.voters import ask_voters, change_policy
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.support import say
+from meshfold.ops.cli.voters import ask_voters, change_policy
 
 __all__ = ("app",)
 

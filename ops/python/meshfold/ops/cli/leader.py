@@ -8,9 +8,9 @@ from typing import Annotated, Any
 import typer
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.registry import ExitCode
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.voters import ask_voters
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.voters import ask_voters
 
 __all__ = ("leader",)
 

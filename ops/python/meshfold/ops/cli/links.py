@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action, ExitCode
-from meshfold.mesh.cli.grants import key_of, pattern_of
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.support import parse_duration, say
-from meshfold.mesh.cli.voters import change_policy
+from meshfold.ops.cli.grants import key_of, pattern_of
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.support import parse_duration, say
+from meshfold.ops.cli.voters import change_policy
 
 if TYPE_CHECKING:
-    from meshfold.mesh.context import Context
+    from meshfold.mesh.member.context import Context
     from meshfold.mesh.sites import LinkFolder, Rules
 
 __all__ = ("app",)
@@ -55,7 +55,7 @@ OtherRelay = Annotated[
 
 
 def _context(call: Call) -> Context:
-    from meshfold.mesh.config.find_mesh import find_mesh
+    from meshfold.mesh.member.config.find_mesh import find_mesh
 
     return find_mesh(call.context, None, call.options())[0]
 
@@ -126,7 +126,7 @@ def invite(
     Example: meshfold link invite bergen --relay nats://127.0.0.1:4333 --route 'press-4/>' --out bergen.token
     """
     from meshfold.mesh import sites
-    from meshfold.mesh.files import write_private
+    from meshfold.mesh.base.files import write_private
 
     rules = _rules(
         route, accept, priority, budget, keep, keep_bytes, interval, newest_first, metadata_first, blind
@@ -171,7 +171,7 @@ def join(
     Example: meshfold link join --token-file bergen.token --route 'setpoints/>' --budget 2GB/day
     """
     from meshfold.mesh import sites
-    from meshfold.mesh.files import read_named_text
+    from meshfold.mesh.base.files import read_named_text
 
     rules = _rules(
         route, accept, priority, budget, keep, keep_bytes, interval, newest_first, metadata_first, blind
@@ -199,11 +199,11 @@ def grant(
 
     Example: meshfold link grant bergen 5d41402abc4b2a76b9719d911017c592 --route 'orders/>'
     """
-    from meshfold.mesh.cli.issuer_context import issuing_context
-    from meshfold.mesh.enrolment import AuthorityFolder
-    from meshfold.mesh.enrolment.link_grants import link_capabilities
-    from meshfold.mesh.enrolment.local_enrolment import GRANT_MS
-    from meshfold.mesh.sites.names import link_node
+    from meshfold.mesh.member.enrolment import AuthorityFolder
+    from meshfold.mesh.member.enrolment.link_grants import link_capabilities
+    from meshfold.mesh.member.enrolment.local_enrolment import GRANT_MS
+    from meshfold.mesh.protocol.site_names import link_node
+    from meshfold.ops.cli.issuer_context import issuing_context
     from meshfold.security import AT_ONCE
 
     wanted = link_capabilities(invitation, _patterns(route), _patterns(accept), blind=blind)

@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 import typer
 from meshfold.core.errors import ConfigError, NoQuorum, TransportClosed, TransportTimeout
-from meshfold.mesh.cli.health import health
-from meshfold.mesh.cli.interrupts import exit_on_interrupt
-from meshfold.mesh.cli.options import AsJson, Call, Chosen, HealthListen
-from meshfold.mesh.cli.support import emit, parse_duration, say
-from meshfold.mesh.cli.voters import ask_voters
-from meshfold.mesh.files import as_config_error, read_named, read_named_text
+from meshfold.mesh.base.files import as_config_error, read_named, read_named_text
+from meshfold.ops.cli.health import health
+from meshfold.ops.cli.interrupts import exit_on_interrupt
+from meshfold.ops.cli.options import AsJson, Call, Chosen, HealthListen
+from meshfold.ops.cli.support import emit, parse_duration, say
+from meshfold.ops.cli.voters import ask_voters
 
 __all__ = ("app", "node_app")
 
@@ -31,7 +31,7 @@ PASSPHRASE_BYTES_MAX = 4096
 
 def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> Any:
     """Return the secret that seals the root key: a passphrase from a file or the terminal, or a key file."""
-    from meshfold.mesh.enrolment import RootLock
+    from meshfold.mesh.member.enrolment import RootLock
 
     if passphrase_file is not None and key_file is not None:
         raise ConfigError("give --passphrase-file or --key-file, and not both", item="--key-file")
@@ -93,8 +93,8 @@ def init(
 
     Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
-    from meshfold.mesh.enrolment.init_mesh import SERVER_CONF, init_mesh
-    from meshfold.mesh.runtime.grace import check_grace
+    from meshfold.mesh.member.enrolment.init_mesh import SERVER_CONF, init_mesh
+    from meshfold.mesh.member.grace import check_grace
 
     lock = root_lock(passphrase_file, key_file, new=True)
     made = init_mesh(
@@ -147,8 +147,8 @@ def renew(
 
     Example: meshfold renew --dir ./mesh --key-file ./root.key
     """
-    from meshfold.mesh.enrolment import AuthorityFolder
-    from meshfold.mesh.folders import check_links
+    from meshfold.mesh.base.folders import check_links
+    from meshfold.mesh.member.enrolment import AuthorityFolder
 
     check_links(folder)
     authority = AuthorityFolder.open(folder / "authority")
@@ -167,7 +167,7 @@ def _check_invited(name: str | None, uses: int, *, operator: bool) -> str:
     :raises ConfigError: if it is not
     """
     from meshfold.core import escape_token
-    from meshfold.mesh.enrolment.init_mesh import NAME_CHARS_MAX
+    from meshfold.mesh.member.enrolment.init_mesh import NAME_CHARS_MAX
     from meshfold.security.join import FLEET_SUFFIX_CHARS
 
     longest = NAME_CHARS_MAX - (FLEET_SUFFIX_CHARS + 1 if uses > 1 else 0)
@@ -196,7 +196,7 @@ def _url_of(text: str) -> str:
 
 def _ask_several(chosen: Any, command: str, args: dict[str, Any]) -> dict[str, Any] | None:
     """Send a query about tokens to the voters. None if only this folder counts: it has all voters' tokens, or nobody answers."""
-    from meshfold.mesh.enrolment.voter_state import ever_changed
+    from meshfold.mesh.member.enrolment.voter_state import ever_changed
 
     if not ever_changed(chosen.state_dir):
         return None
@@ -210,7 +210,7 @@ def _ask_several(chosen: Any, command: str, args: dict[str, Any]) -> dict[str, A
 
 
 def _list_or_withdraw(chosen: Any, invites: Any, withdraw: str | None, now_ms: int, *, as_json: bool) -> None:
-    from meshfold.mesh.enrolment.invites import describe
+    from meshfold.mesh.member.enrolment.invites import describe
 
     if withdraw is not None:
         gone = _ask_several(chosen, "invite_withdraw", {"id": withdraw}) or describe(
@@ -262,10 +262,10 @@ def invite(
 
     Example: meshfold invite edge-1 --for 1h --out edge-1.token
     """
-    from meshfold.mesh.cli.issuer_context import issuing_context
-    from meshfold.mesh.enrolment import AuthorityFolder, capabilities_for
-    from meshfold.mesh.enrolment.invites import Invites
-    from meshfold.mesh.files import write_private
+    from meshfold.mesh.base.files import write_private
+    from meshfold.mesh.member.enrolment import AuthorityFolder, capabilities_for
+    from meshfold.mesh.member.enrolment.invites import Invites
+    from meshfold.ops.cli.issuer_context import issuing_context
 
     chosen = issuing_context(context)
     assert chosen.authority_dir is not None
@@ -330,8 +330,8 @@ def join(
     """
     import asyncio
 
-    from meshfold.mesh.config import configured_login, configured_tls, load_settings
-    from meshfold.mesh.enrolment.join_client import join as join_mesh
+    from meshfold.mesh.member.config import configured_login, configured_tls, load_settings
+    from meshfold.mesh.member.enrolment.join_client import join as join_mesh
 
     if words:
         # The message does not repeat it.
@@ -388,7 +388,7 @@ def run(
     Example: meshfold node run --dir ./edge-1 --app sampler
     """
     with exit_on_interrupt():
-        from meshfold.mesh.cli.node_run import run_in_foreground
+        from meshfold.ops.cli.node_run import run_in_foreground
 
     options: dict[str, Any] = {
         "name": name,

@@ -12,13 +12,13 @@ from statistics import median_low
 from typing import Any, Final
 
 from meshfold.core.errors import GrantDenied, MeshfoldError
-from meshfold.mesh.cli.ask_all import ask_status, unanswered
-from meshfold.mesh.cli.groups import groups_of, problems_of
-from meshfold.mesh.cli.store_check import inspect_store, judge_store
-from meshfold.mesh.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
-from meshfold.mesh.flow_totals import backlog_text, backlogs_of, behind_text, reader_of
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.base.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.flow_totals import backlog_text, backlogs_of, behind_text, reader_of
+from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.ops.cli.ask_all import ask_status, unanswered
+from meshfold.ops.cli.groups import groups_of, problems_of
+from meshfold.ops.cli.store_check import inspect_store, judge_store
 from meshfold.security import CLOCK_MS_MAX
 
 __all__ = (
@@ -205,7 +205,7 @@ def issuer_check(authority_dir: Path | None, now_ms: int) -> dict[str, Any] | No
     """Check the expiry of the issuer's certificate if this machine has the issuer."""
     if authority_dir is None:
         return None
-    from meshfold.mesh.enrolment import AuthorityFolder
+    from meshfold.mesh.member.enrolment import AuthorityFolder
 
     fix = (
         f"meshfold renew --dir {authority_dir.parent}, with the --key-file or the passphrase of the root key"

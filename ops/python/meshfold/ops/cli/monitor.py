@@ -10,7 +10,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.mesh_checks import check
+from meshfold.ops.cli.mesh_checks import check
 
 __all__ = ("monitor_check", "server_info")
 

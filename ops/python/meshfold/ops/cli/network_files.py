@@ -15,8 +15,8 @@ from meshfold.core.actors.files.loader import Loader
 from meshfold.core.actors.files.placeholder import PLACEHOLDER
 from meshfold.core.actors.files.syntax import read_file, syntax_of
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.packs import Packs
-from meshfold.mesh.user_modules import import_user_module
+from meshfold.mesh.base.user_modules import import_user_module
+from meshfold.ops.packs import Packs
 
 __all__ = ("actors_of", "load", "review")
 

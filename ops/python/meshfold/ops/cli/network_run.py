@@ -18,9 +18,9 @@ from typing import Any, Final
 from meshfold.core import Event
 from meshfold.core.actors import Network
 from meshfold.core.errors import EffectDenied
-from meshfold.mesh.cli.options import Call
-from meshfold.mesh.cli.support import printable, put, say
-from meshfold.mesh.packs import Packs
+from meshfold.ops.cli.options import Call
+from meshfold.ops.cli.support import printable, put, say
+from meshfold.ops.packs import Packs
 
 __all__ = ("joined", "naming_options", "serve")
 
@@ -133,7 +133,7 @@ class _Output:
 
 @contextlib.contextmanager
 def _watching(net: Network, as_json: bool) -> Generator[None]:
-    from meshfold.mesh.cli.network_watch import Watch, screen
+    from meshfold.ops.cli.network_watch import Watch, screen
     from rich.live import Live
 
     watch, over = Watch(net.name), threading.Event()

@@ -17,9 +17,9 @@ from meshfold.core import Graph
 from meshfold.core.errors import MeshfoldError, TooLarge
 from meshfold.core.query.commands import PAGE_ROWS_MAX
 from meshfold.core.query.rows import EdgeRow, OperatorRow
-from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
-from meshfold.mesh.cli.options import Call
-from meshfold.mesh.terminal import Column, Screen, reasons
+from meshfold.ops.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
+from meshfold.ops.cli.options import Call
+from meshfold.ops.terminal import Column, Screen, reasons
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text

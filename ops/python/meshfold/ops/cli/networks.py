@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
-from meshfold.mesh.cli.options import AsJson, Call, on_mesh
-from meshfold.mesh.cli.packs import Config
-from meshfold.mesh.cli.support import emit, parse_duration
+from meshfold.ops.cli.options import AsJson, Call, on_mesh
+from meshfold.ops.cli.packs import Config
+from meshfold.ops.cli.support import emit, parse_duration
 
 __all__ = ("app",)
 
@@ -60,9 +60,9 @@ def run(
 
     from meshfold.core.actors import Effects
     from meshfold.core.stores import Keyspace
-    from meshfold.mesh.cli.network_files import load
-    from meshfold.mesh.cli.network_run import joined, naming_options, serve
-    from meshfold.mesh.packs import Packs
+    from meshfold.ops.cli.network_files import load
+    from meshfold.ops.cli.network_run import joined, naming_options, serve
+    from meshfold.ops.packs import Packs
 
     for_s = None if for_ is None else parse_duration(for_, "--for")
     effects = Effects(files=allow_files or (), http=allow_http or (), listen=allow_listen or ())
@@ -93,7 +93,7 @@ def check(
 
     Example: meshfold network check desk.toml
     """
-    from meshfold.mesh.cli.network_files import review
+    from meshfold.ops.cli.network_files import review
 
     found = review(file, actors, config)
     lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in found[f"{kind}s"]]
@@ -120,8 +120,8 @@ def show(
 
     Example: meshfold network show desk.toml --as svg
     """
-    from meshfold.mesh.cli.network_files import load
-    from meshfold.mesh.packs import Packs
+    from meshfold.ops.cli.network_files import load
+    from meshfold.ops.packs import Packs
 
     net = load(file, actors, packs=Packs.open(config))
     diagram = net.diagram(kind, expand=expand)
@@ -144,7 +144,7 @@ def watch(
 
     Example: meshfold network watch desk
     """
-    from meshfold.mesh.cli.network_watch import watch_mesh
+    from meshfold.ops.cli.network_watch import watch_mesh
 
     watch_mesh(
         call, name, parse_duration(every, "--every"), None if for_ is None else parse_duration(for_, "--for")
@@ -168,7 +168,7 @@ def import_(
     from meshfold.core.actors import Network
     from meshfold.core.actors.files.syntax import read_file
     from meshfold.core.errors import ConfigError
-    from meshfold.mesh.cli.network_files import actors_of
+    from meshfold.ops.cli.network_files import actors_of
 
     if file.exists():
         raise ConfigError(f"{file} exists", fix="name a new file", item=str(file))

@@ -8,8 +8,8 @@ from typing import Annotated, Final
 
 import typer
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.options import AsJson
-from meshfold.mesh.cli.support import emit
+from meshfold.ops.cli.options import AsJson
+from meshfold.ops.cli.support import emit
 
 __all__ = ("app",)
 

@@ -13,15 +13,15 @@ from typing import Any
 
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.apps.runner import App, load_app, run_node
-from meshfold.mesh.cli.support import configure_logs, say
-from meshfold.mesh.config import NodeSettings, configured_login, configured_tls, load_settings
-from meshfold.mesh.config.find_mesh import find_mesh
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import MemberFolder
-from meshfold.mesh.files import read_named_text
-from meshfold.mesh.folders import FolderLock, state_folder
+from meshfold.mesh.base.files import read_named_text
+from meshfold.mesh.base.folders import FolderLock, state_folder
+from meshfold.mesh.member.config import NodeSettings, configured_login, configured_tls, load_settings
+from meshfold.mesh.member.config.find_mesh import find_mesh
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.apps.runner import App, load_app, run_node
+from meshfold.ops.cli.support import configure_logs, say
 from meshfold.security import Identity
 from meshfold.security.join import TOKEN_TEXT_MAX
 
@@ -109,7 +109,7 @@ def _token(settings: NodeSettings) -> str:
 
 
 async def _join(settings: NodeSettings, folder: Path, wait_s: float) -> None:
-    from meshfold.mesh.enrolment.join_client import join
+    from meshfold.mesh.member.enrolment.join_client import join
 
     text = _token(settings)
     if not text:

@@ -6,8 +6,8 @@ import time
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.voters import ask_voters, change_policy
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.voters import ask_voters, change_policy
 
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord

@@ -12,8 +12,8 @@ from typing import Annotated, Any, get_type_hints
 
 import typer
 from meshfold.core.model.registry import ExitCode
-from meshfold.mesh.cli.interrupts import exit_on_interrupt
-from meshfold.mesh.cli.support import configure_logs, emit
+from meshfold.ops.cli.interrupts import exit_on_interrupt
+from meshfold.ops.cli.support import configure_logs, emit
 
 __all__ = ("AsJson", "Call", "Chosen", "HealthListen", "LogFormat", "LogLevel", "on_mesh")
 
@@ -67,7 +67,7 @@ class Call:
         :raises MeshfoldError: if the mesh cannot be found or joined, or from `work`
         """
         with exit_on_interrupt():
-            from meshfold.mesh.cli.run_on_mesh import run_on_mesh
+            from meshfold.ops.cli.run_on_mesh import run_on_mesh
 
         return run_on_mesh(self.context, self.options(), work, publishing=publishing, needs_keys=needs_keys)
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from meshfold.core.errors import PackRefused
-from meshfold.mesh.cli.options import AsJson
-from meshfold.mesh.cli.support import emit
+from meshfold.ops.cli.options import AsJson
+from meshfold.ops.cli.support import emit
 
 if TYPE_CHECKING:
-    from meshfold.mesh.packs import Pack, Packs
+    from meshfold.ops.packs import Pack, Packs
 
 __all__ = ("Config", "app")
 
@@ -49,7 +49,7 @@ def build(
 
     Example: meshfold pack build units --key author.key
     """
-    from meshfold.mesh.packs import Pack, PackKey, build_pack
+    from meshfold.ops.packs import Pack, PackKey, build_pack
 
     path = build_pack(folder, out, keys=[PackKey(one) for one in keys or ()])
     document = _document(Pack.inspect(path)) | {"file": str(path)}
@@ -62,7 +62,7 @@ def inspect(file: File, config: Config = None, as_json: AsJson = False) -> None:
 
     Example: meshfold pack inspect units-1.0.0.mfpack
     """
-    from meshfold.mesh.packs import Pack, Packs
+    from meshfold.ops.packs import Pack, Packs
 
     pack = Pack.inspect(file)
     emit(_document(pack) | {"trusted": Packs.open(config).trusts(pack)}, as_json=as_json, lines=_details)
@@ -82,7 +82,7 @@ def load(
 
     Example: meshfold pack load units-1.0.0.mfpack
     """
-    from meshfold.mesh.packs import Packs
+    from meshfold.ops.packs import Packs
 
     packs = Packs.open(config)
     pack = packs.load(file, unsigned=unsigned)
@@ -98,7 +98,7 @@ def ls(config: Config = None, as_json: AsJson = False) -> None:
 
     Example: meshfold pack ls
     """
-    from meshfold.mesh.packs import Packs
+    from meshfold.ops.packs import Packs
 
     packs = Packs.open(config)
     rows = [_row(packs, one) for one in packs.ids()]
@@ -120,7 +120,7 @@ def rm(
 
     Example: meshfold pack rm units@1.0.0
     """
-    from meshfold.mesh.packs import Packs
+    from meshfold.ops.packs import Packs
 
     Packs.open(config).remove(pack)
     emit({"removed": pack}, as_json=as_json, lines=lambda _: [f"removed {pack}"])

@@ -10,8 +10,8 @@ import msgspec
 import typer
 from meshfold.core.errors import WiringError
 from meshfold.core.query import COMMANDS, command_of
-from meshfold.mesh.cli.ask_all import exit_code, unanswered
-from meshfold.mesh.cli.options import Call, on_mesh
+from meshfold.ops.cli.ask_all import exit_code, unanswered
+from meshfold.ops.cli.options import Call, on_mesh
 
 __all__ = ("arguments", "query", "rows_text")
 

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 import typer
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.voters import ask_voters
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.voters import ask_voters
 
 __all__ = ("app",)
 

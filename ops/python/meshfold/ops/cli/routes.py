@@ -14,9 +14,9 @@ from typing import Annotated, Any
 import typer
 from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
-from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.flow_totals import backlog_text, backlogs_of, behind_text, reader_of, totals_of
+from meshfold.mesh.protocol.flow_totals import backlog_text, backlogs_of, behind_text, reader_of, totals_of
+from meshfold.ops.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
+from meshfold.ops.cli.options import Call, on_mesh
 
 __all__ = ("LOAD_S", "app", "find_route")
 

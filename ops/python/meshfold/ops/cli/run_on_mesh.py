@@ -11,13 +11,13 @@ from typing import Any
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import TransportClosed
 from meshfold.core.model.registry import Action
-from meshfold.mesh.config.find_mesh import find_mesh
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.enrolment.local_enrolment import OPERATOR, operator_of
-from meshfold.mesh.folders import FolderLock
+from meshfold.mesh.base.folders import FolderLock
+from meshfold.mesh.member.authorization import missing_grant
+from meshfold.mesh.member.config.find_mesh import find_mesh
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR, operator_of
 from meshfold.mesh.node import Node
-from meshfold.mesh.runtime.authorization import missing_grant
 from meshfold.mesh.telemetry import TelemetrySettings
 
 __all__ = ("run_on_mesh",)

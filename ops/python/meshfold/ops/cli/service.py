@@ -10,10 +10,10 @@ from typing import Annotated
 
 import typer
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.members import Folder
-from meshfold.mesh.cli.options import AsJson
-from meshfold.mesh.cli.support import emit
-from meshfold.mesh.files import as_config_error, write_private
+from meshfold.mesh.base.files import as_config_error, write_private
+from meshfold.ops.cli.members import Folder
+from meshfold.ops.cli.options import AsJson
+from meshfold.ops.cli.support import emit
 
 __all__ = ("app",)
 
@@ -42,7 +42,7 @@ def install(
 
     Example: meshfold service install --dir /var/lib/meshfold/node -- --app sampler
     """
-    from meshfold.mesh.deploy.systemd import nats_unit, node_unit, server_name
+    from meshfold.ops.deploy.systemd import nats_unit, node_unit, server_name
 
     if not re.fullmatch(r"[\w-]+", name, re.ASCII):
         raise ConfigError(f"{name!r} cannot be the name of a unit", fix="use a-z, 0-9 and -", item="--unit")
@@ -85,9 +85,9 @@ def write_nats_config(
 
     Example: meshfold service nats-config --dir /var/lib/meshfold/node --out nats.conf
     """
-    from meshfold.mesh.context import Context
-    from meshfold.mesh.deploy.systemd import cluster_config
-    from meshfold.mesh.enrolment import AuthorityFolder
+    from meshfold.mesh.member.context import Context
+    from meshfold.mesh.member.enrolment import AuthorityFolder
+    from meshfold.ops.deploy.systemd import cluster_config
 
     urls = Context.load(folder / "context.json").url
     text = cluster_config(AuthorityFolder.open(folder / "authority").accounts, urls)

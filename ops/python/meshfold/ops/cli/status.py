@@ -9,10 +9,10 @@ import textwrap
 from typing import Any
 
 import typer
-from meshfold.mesh.cli.ask_all import ask_status, exit_code, unanswered
-from meshfold.mesh.cli.groups import groups_of, problems_of
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.ops.cli.ask_all import ask_status, exit_code, unanswered
+from meshfold.ops.cli.groups import groups_of, problems_of
+from meshfold.ops.cli.options import Call, on_mesh
 
 __all__ = ("screen_of", "status")
 

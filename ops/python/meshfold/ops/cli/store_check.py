@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from meshfold.core.errors import MeshfoldError, StoreUnavailable, TransportTimeout
-from meshfold.mesh.enrolment import AuthorityFolder
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.enrolment import AuthorityFolder
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.transport import NatsTransport
 
 __all__ = ("inspect_store", "judge_store")

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, MeshfoldError
 from meshfold.core.model.registry import ExitCode
-from meshfold.mesh.durations import parse_duration
+from meshfold.mesh.base.durations import parse_duration
 
 __all__ = (
     "configure_logs",

@@ -11,10 +11,10 @@ from typing import Annotated, Any, Final, Literal
 
 import typer
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.cli.ask_all import exit_code, unanswered
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.support import parse_duration
-from meshfold.mesh.flow_totals import backlog_text, behind_text, reader_of, refetched_text
+from meshfold.mesh.protocol.flow_totals import backlog_text, behind_text, reader_of, refetched_text
+from meshfold.ops.cli.ask_all import exit_code, unanswered
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.support import parse_duration
 
 __all__ = ("rows_of", "screen_of", "top")
 
@@ -219,7 +219,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
 
 def screen_of(document: dict[str, Any]) -> Any:
     """Return the live view of a document."""
-    from meshfold.mesh.terminal import Column, Screen, reasons
+    from meshfold.ops.terminal import Column, Screen, reasons
     from rich.text import Text
 
     columns = (

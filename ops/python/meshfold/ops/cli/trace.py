@@ -8,9 +8,9 @@ from typing import Annotated, Any
 import typer
 from meshfold.core import Address, parse_event_id
 from meshfold.core.errors import WiringError
-from meshfold.mesh.cli.ask_all import ask_everyone, exit_code, unanswered
-from meshfold.mesh.cli.options import Call, on_mesh
 from meshfold.mesh.telemetry import merge
+from meshfold.ops.cli.ask_all import ask_everyone, exit_code, unanswered
+from meshfold.ops.cli.options import Call, on_mesh
 
 __all__ = ("find_spans", "trace", "trace_query", "tree")
 

@@ -13,12 +13,12 @@ from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from meshfold.mesh.cli.console.listener import listen_on
-from meshfold.mesh.cli.options import Call, on_mesh
-from meshfold.mesh.cli.support import say
+from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.support import say
+from meshfold.ops.console.listener import listen_on
 
 if TYPE_CHECKING:
-    from meshfold.mesh.context import Context
+    from meshfold.mesh.member.context import Context
 
 __all__ = ("ANY_PORT", "console_of", "ui")
 
@@ -37,7 +37,7 @@ def ui(
     """
 
     async def work(node: Any) -> None:
-        from meshfold.mesh.cli.console.server import serve
+        from meshfold.ops.console.server import serve
 
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -54,9 +54,9 @@ def ui(
 @contextlib.asynccontextmanager
 async def console_of(listener: socket.socket, context: Context) -> AsyncGenerator[None]:
     """Serve the console of a mesh on this machine, with the grants of its operator."""
-    from meshfold.mesh.cli.console.server import serve
-    from meshfold.mesh.enrolment.local_enrolment import OPERATOR
+    from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
     from meshfold.mesh.node import Node
+    from meshfold.ops.console.server import serve
 
     async with Node(OPERATOR, context, quiet=True) as node, serve(node, listener, _next_link) as url:
         say(f"console: {url}")

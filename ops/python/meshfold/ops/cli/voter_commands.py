@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from meshfold.mesh.cli.ask_all import exit_code
-from meshfold.mesh.cli.members import PassphraseFile, root_lock
-from meshfold.mesh.cli.options import AsJson, Call, on_mesh
-from meshfold.mesh.cli.support import emit, parse_duration, say
-from meshfold.mesh.cli.voters import change_policy
+from meshfold.ops.cli.ask_all import exit_code
+from meshfold.ops.cli.members import PassphraseFile, root_lock
+from meshfold.ops.cli.options import AsJson, Call, on_mesh
+from meshfold.ops.cli.support import emit, parse_duration, say
+from meshfold.ops.cli.voters import change_policy
 
 if TYPE_CHECKING:
     from meshfold.mesh.voter.voter_admin import VoterAdmin
-from meshfold.mesh.files import read_named
+from meshfold.mesh.base.files import read_named
 
 __all__ = ("PolicyFile", "app", "read_policy")
 
@@ -63,9 +63,9 @@ def _change(
     key_file: Path | None,
     wait: str,
 ) -> None:
-    from meshfold.mesh.cli.issuer_context import issuing_context
-    from meshfold.mesh.enrolment import AuthorityFolder
+    from meshfold.mesh.member.enrolment import AuthorityFolder
     from meshfold.mesh.voter.voter_admin import VoterAdmin
+    from meshfold.ops.cli.issuer_context import issuing_context
 
     wait_s, chosen = parse_duration(wait, "--wait"), issuing_context(call.context)
     assert chosen.authority_dir is not None
@@ -154,8 +154,8 @@ def grace(call: Call, period: Annotated[str | None, typer.Argument(help="15s to 
 
     Example: meshfold voter grace 12h
     """
-    from meshfold.mesh.durations import duration_text
-    from meshfold.mesh.runtime.grace import check_grace
+    from meshfold.mesh.base.durations import duration_text
+    from meshfold.mesh.member.grace import check_grace
 
     seconds = None if period is None else parse_duration(period, "PERIOD")
     grace_ms = None if seconds is None else check_grace(seconds)
@@ -208,8 +208,8 @@ def rebuild(
 
     Example: meshfold voter rebuild --dir ./hub-2 --key-file ./root.key --yes
     """
-    from meshfold.mesh.config.find_mesh import find_mesh
-    from meshfold.mesh.folders import check_links
+    from meshfold.mesh.base.folders import check_links
+    from meshfold.mesh.member.config.find_mesh import find_mesh
     from meshfold.mesh.voter import rebuild as rebuilding
     from meshfold.security import Identity
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core.errors import NoQuorum
-from meshfold.mesh.subjects import GROUP
+from meshfold.mesh.protocol.subjects import GROUP
 
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord

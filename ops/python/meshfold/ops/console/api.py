@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import msgspec
 from meshfold.core.errors import GrantDenied, MeshfoldError
-from meshfold.mesh.cli.console.feeds import ACTIONS, Feed
-from meshfold.mesh.cli.console.logins import Logins
 from meshfold.mesh.node import Node
+from meshfold.ops.console.feeds import ACTIONS, Feed
+from meshfold.ops.console.logins import Logins
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request

@@ -8,14 +8,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from meshfold.mesh.cli.console.route_feed import RouteFeed
-from meshfold.mesh.cli.console.schedule import STEP_S, next_step, pause_after
-from meshfold.mesh.cli.console.survey import Document, Survey
-from meshfold.mesh.cli.grants import revoke_grant
-from meshfold.mesh.cli.network_watch import all_rows
-from meshfold.mesh.cli.trace import find_spans
-from meshfold.mesh.cli.voters import ask_voters
 from meshfold.mesh.node import Node
+from meshfold.ops.cli.grants import revoke_grant
+from meshfold.ops.cli.network_watch import all_rows
+from meshfold.ops.cli.trace import find_spans
+from meshfold.ops.cli.voters import ask_voters
+from meshfold.ops.console.route_feed import RouteFeed
+from meshfold.ops.console.schedule import STEP_S, next_step, pause_after
+from meshfold.ops.console.survey import Document, Survey
 
 __all__ = ("ACTIONS", "Feed", "feeds_of")
 

@@ -12,10 +12,10 @@ from typing import Any, Final
 import msgspec
 from meshfold.core import Action, Event, Route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.bridge import Bridge
-from meshfold.mesh.cli.console.schedule import next_step
-from meshfold.mesh.cli.routes import LOAD_S, find_route
+from meshfold.mesh.live import Bridge
 from meshfold.mesh.node import Node
+from meshfold.ops.cli.routes import LOAD_S, find_route
+from meshfold.ops.console.schedule import next_step
 
 __all__ = ("RouteFeed",)
 

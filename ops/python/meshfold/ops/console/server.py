@@ -9,11 +9,11 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from typing import Final
 
 import uvicorn
-from meshfold.mesh.cli.console.api import HEADERS, Api
-from meshfold.mesh.cli.console.feeds import feeds_of
-from meshfold.mesh.cli.console.logins import Logins
-from meshfold.mesh.cli.console.survey import Survey
 from meshfold.mesh.node import Node
+from meshfold.ops.console.api import HEADERS, Api
+from meshfold.ops.console.feeds import feeds_of
+from meshfold.ops.console.logins import Logins
+from meshfold.ops.console.survey import Survey
 
 __all__ = ("serve",)
 

@@ -14,14 +14,14 @@ from typing import Any, Final
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.cli.checks import DISK_BYTES_MIN
-from meshfold.mesh.cli.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
-from meshfold.mesh.cli.console.sites import site_of, site_problems
-from meshfold.mesh.cli.groups import groups_of, problems_of
-from meshfold.mesh.clock_offset import WARN_MS, ahead_ms, offset_text
-from meshfold.mesh.flow_totals import totals_of
+from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.member.authorization import administers
 from meshfold.mesh.node import Node
-from meshfold.mesh.runtime.authorization import administers
+from meshfold.mesh.protocol.flow_totals import totals_of
+from meshfold.ops.cli.checks import DISK_BYTES_MIN
+from meshfold.ops.cli.groups import groups_of, problems_of
+from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
+from meshfold.ops.console.sites import site_of, site_problems
 from meshfold.security import Identity
 
 __all__ = ("Document", "Survey")

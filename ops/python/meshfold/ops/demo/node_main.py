@@ -1,4 +1,4 @@
-"""The program of the node processes of `up`: `python -m meshfold.mesh.up.node_main NAME CONTEXT MARKS`.
+"""The program of the node processes of `up`: `python -m meshfold.ops.demo.node_main NAME CONTEXT MARKS`.
 
 It writes messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
 """
@@ -18,9 +18,9 @@ from typing import Any
 from meshfold.core import Event, Route, route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader
-from meshfold.mesh.apps.host_sampler import SCHEMA, Sample, Sampler, routes_of
-from meshfold.mesh.context import Context
+from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.apps.host_sampler import SCHEMA, Sample, Sampler, routes_of
 from meshfold.mesh.telemetry import TelemetrySettings
 
 __all__ = ("PRESSURE", "main")

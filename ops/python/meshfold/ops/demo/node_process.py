@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker import guarded
+from meshfold.mesh.transport.broker import guarded
 
 __all__ = ("NodeProcess",)
 
@@ -36,7 +36,7 @@ class NodeProcess:
         self.name = name
         self._environment = dict(environment)
         self._command = guarded(
-            sys.executable, "-P", "-m", "meshfold.mesh.up.node_main", name, str(context), str(marks)
+            sys.executable, "-P", "-m", "meshfold.ops.demo.node_main", name, str(context), str(marks)
         )
         self._log_path = folder / f"{name}.log"
         self._on_message = on_message

@@ -20,19 +20,19 @@ from typing import Any
 
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.apps.host_sampler import routes_of
-from meshfold.mesh.broker import server_version
-from meshfold.mesh.context import Context
-from meshfold.mesh.folders import state_folder
-from meshfold.mesh.local import LocalMesh
+from meshfold.mesh.base.folders import state_folder
+from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
+from meshfold.mesh.node.apps.host_sampler import routes_of
+from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.telemetry import TelemetrySettings, merge, require_exporter
 from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import HealthServer
-from meshfold.mesh.up.node_main import PRESSURE
-from meshfold.mesh.up.node_process import NodeProcess
-from meshfold.mesh.up.stale_state import PREFIX, remove_stale
-from meshfold.mesh.up.wire_tap import WireTap
+from meshfold.mesh.transport.broker import server_version
+from meshfold.ops.demo.node_main import PRESSURE
+from meshfold.ops.demo.node_process import NodeProcess
+from meshfold.ops.demo.stale_state import PREFIX, remove_stale
+from meshfold.ops.demo.wire_tap import WireTap
 
 __all__ = ("Stopped", "Supervisor", "holds", "voters_of")
 

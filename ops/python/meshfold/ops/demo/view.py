@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from meshfold.mesh.terminal import Column, Screen, reasons
+from meshfold.ops.terminal import Column, Screen, reasons
 from rich.text import Text
 
 __all__ = ("render",)

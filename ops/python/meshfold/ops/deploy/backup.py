@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import AuthorityFolder, RootLock
-from meshfold.mesh.files import write_private
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
 from meshfold.mesh.voter.rebuild import Rebuilt, rebuild
 from meshfold.security import Identity, seal_secret, unseal_secret
 

@@ -12,9 +12,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker import BrokerAccounts, find_server
-from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
-from meshfold.mesh.enrolment.init_mesh import NATS_PORT
+from meshfold.mesh.member.enrolment.init_mesh import NATS_PORT
+from meshfold.mesh.transport.broker import BrokerAccounts, find_server
+from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES
 from meshfold.mesh.transport.server_order import is_own_address
 
 __all__ = ("CLUSTER_OPTIONS", "cluster_config", "nats_unit", "node_unit", "server_name")
@@ -72,9 +72,7 @@ def node_unit(folder: Path, user: str, options: Sequence[str]) -> str:
         # Units stop in the reverse order, so the node can still send its last events.
         after="meshfold-nats.service",
         user=user,
-        command=_command(
-            sys.executable, "-P", "-m", "meshfold.mesh", "node", "run", "--dir", folder, *options
-        ),
+        command=_command(sys.executable, "-P", "-m", "meshfold", "node", "run", "--dir", folder, *options),
         more="\n".join(more),
     )
 

@@ -11,11 +11,11 @@ from typing import Final
 import msgspec
 from meshfold.core.actors.files.syntax import convert, parse, write_file
 from meshfold.core.errors import PackRefused
-from meshfold.mesh.files import leads_outside, read_named
-from meshfold.mesh.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
-from meshfold.mesh.packs.manifest import MANIFEST, PackManifest
-from meshfold.mesh.packs.pack import SIGNATURES, Pack
-from meshfold.mesh.packs.templates import describe, install, make
+from meshfold.mesh.base.files import leads_outside, read_named
+from meshfold.ops.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
+from meshfold.ops.packs.manifest import MANIFEST, PackManifest
+from meshfold.ops.packs.pack import SIGNATURES, Pack
+from meshfold.ops.packs.templates import describe, install, make
 from meshfold.security.pack_key import PackKey, pack_digest
 
 __all__ = ("build_pack",)

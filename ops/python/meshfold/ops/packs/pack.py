@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from meshfold.core.errors import PackRefused
-from meshfold.mesh.packs.archive import PACK_BYTES_MAX, read_archive
-from meshfold.mesh.packs.manifest import MANIFEST, PackManifest, read_json, read_manifest
+from meshfold.ops.packs.archive import PACK_BYTES_MAX, read_archive
+from meshfold.ops.packs.manifest import MANIFEST, PackManifest, read_json, read_manifest
 from meshfold.security.pack_key import pack_digest, signs_pack
 
 __all__ = ("SIGNATURES", "Pack")

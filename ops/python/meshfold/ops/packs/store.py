@@ -20,15 +20,15 @@ from meshfold.core.actors.names import unknown
 from meshfold.core.actors.spec import NetworkTemplate
 from meshfold.core.errors import ConfigError, PackRefused, WiringError
 from meshfold.core.files import sync_path
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.config.settings import load_pack_settings
-from meshfold.mesh.files import write_private
-from meshfold.mesh.folders import is_trusted, user_folder
-from meshfold.mesh.packs.archive import write_archive
-from meshfold.mesh.packs.manifest import NAME
-from meshfold.mesh.packs.pack import Pack
-from meshfold.mesh.packs.templates import check_declaration, install, make
-from meshfold.mesh.runtime.audit_log import AuditLog
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.base.folders import is_trusted, user_folder
+from meshfold.mesh.member.audit_log import AuditLog
+from meshfold.mesh.member.config.settings import load_pack_settings
+from meshfold.ops.packs.archive import write_archive
+from meshfold.ops.packs.manifest import NAME
+from meshfold.ops.packs.pack import Pack
+from meshfold.ops.packs.templates import check_declaration, install, make
 from meshfold.security import NodeKeys
 from meshfold.security.pack_key import is_pack_key
 

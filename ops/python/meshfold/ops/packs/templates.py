@@ -15,9 +15,9 @@ from meshfold.core.actors.files.syntax import syntax_of
 from meshfold.core.actors.ports import In, Out, ports_of
 from meshfold.core.actors.spec import NetworkTemplate
 from meshfold.core.errors import ConfigError, PackRefused
-from meshfold.mesh.packs.manifest import PackTemplate
-from meshfold.mesh.packs.pack import Pack
-from meshfold.mesh.packs.wheels import Wheel
+from meshfold.ops.packs.manifest import PackTemplate
+from meshfold.ops.packs.pack import Pack
+from meshfold.ops.packs.wheels import Wheel
 
 __all__ = ("check_declaration", "describe", "install", "make")
 
@@ -79,7 +79,7 @@ def _from_wheel(name: str, data: bytes, site: Path) -> type[Actor]:
 
 def _from_wasm(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
     try:
-        from meshfold.mesh.packs.wasm import wasm_actor
+        from meshfold.ops.packs.wasm import wasm_actor
     except ImportError as error:
         raise ConfigError(f"{name} needs wasmtime", fix="install meshfold[wasm]", item=name) from error
     return wasm_actor(name, declared, data)

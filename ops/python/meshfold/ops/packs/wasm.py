@@ -16,7 +16,7 @@ import msgspec
 import wasmtime
 from meshfold.core.actors import Actor, In, Out, Tick
 from meshfold.core.errors import PackRefused
-from meshfold.mesh.packs.manifest import PackTemplate
+from meshfold.ops.packs.manifest import PackTemplate
 
 __all__ = ("wasm_actor",)
 

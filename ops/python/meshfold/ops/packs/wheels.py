@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from meshfold.core.errors import PackRefused
 from meshfold.core.files import sync_path
-from meshfold.mesh.packs.archive import read_archive
+from meshfold.ops.packs.archive import read_archive
 from meshfold.security.pack_key import pack_digest
 
 __all__ = ("Wheel",)

@@ -24,7 +24,7 @@ __all__ = ("Declaring", "Loader", "PackSource")
 
 
 class PackSource(Protocol):
-    """Finds the templates of packs. `meshfold.mesh.packs.Packs` is one."""
+    """Finds the templates of packs. `meshfold.ops.packs.Packs` is one."""
 
     def template(self, name: str, /) -> Blueprint | NetworkTemplate:
         """Return the template with a name such as `vision@2/resize`."""

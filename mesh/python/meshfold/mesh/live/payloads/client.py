@@ -22,10 +22,10 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
-from meshfold.mesh.records import convert
+from meshfold.mesh.live.payloads.messages import ChunkPart, ChunkQuery
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.runtime.runtime import Runtime
 from meshfold.security import Identity
 from msgspec import structs
 

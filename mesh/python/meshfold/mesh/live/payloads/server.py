@@ -20,12 +20,12 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX, ChunkIndex
 from meshfold.core.payloads.reference import Reference
 from meshfold.core.ports import Decision
-from meshfold.mesh.payloads.messages import ChunkPart, ChunkQuery
-from meshfold.mesh.records import VALUE_BYTES_MAX, convert
+from meshfold.mesh.live.payloads.messages import ChunkPart, ChunkQuery
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX, convert
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.policy_sync import PolicySync
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.subjects import GROUP
 from meshfold.security import CaveatKind, GrantBook, Identity
 from msgspec import structs
 

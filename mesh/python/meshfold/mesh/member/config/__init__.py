@@ -1,7 +1,7 @@
 """Settings of a node, and logins for servers that do not know the mesh."""
 
-from meshfold.mesh.config.nats_login import configured_login, configured_tls, nats_context
-from meshfold.mesh.config.settings import NodeSettings, json_schema, load_settings
+from meshfold.mesh.member.config.nats_login import configured_login, configured_tls, nats_context
+from meshfold.mesh.member.config.settings import NodeSettings, json_schema, load_settings
 
 __all__ = (
     "NodeSettings",

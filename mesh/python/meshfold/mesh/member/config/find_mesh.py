@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.config.nats_login import (
+from meshfold.mesh.member.config.nats_login import (
     configured_login,
     configured_tls,
     nats_context,
     nats_context_exists,
 )
-from meshfold.mesh.config.settings import NodeSettings, load_settings
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment import MemberFolder
+from meshfold.mesh.member.config.settings import NodeSettings, load_settings
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment import MemberFolder
 
 __all__ = ("find_mesh", "with_settings")
 

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.config.settings import NodeSettings
-from meshfold.mesh.files import read_named, read_named_text
-from meshfold.mesh.folders import user_folder
+from meshfold.mesh.base.files import read_named, read_named_text
+from meshfold.mesh.base.folders import user_folder
+from meshfold.mesh.member.config.settings import NodeSettings
 from meshfold.mesh.transport import Login, tls_context
 
 __all__ = ("configured_login", "configured_tls", "nats_context", "nats_context_exists")

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.files import read_named_text
-from meshfold.mesh.folders import is_trusted
+from meshfold.mesh.base.files import read_named_text
+from meshfold.mesh.base.folders import is_trusted
 
 __all__ = (
     "FILE_NAME",

@@ -1,16 +1,16 @@
 """How a node gets its identity, grants and login: from a local authority, or with a join token."""
 
-from meshfold.mesh.enrolment.attenuate import attenuate_from
-from meshfold.mesh.enrolment.authority_folder import AuthorityFolder, RootLock
-from meshfold.mesh.enrolment.enrolment import Enrolment, EnrolmentStore
-from meshfold.mesh.enrolment.local_enrolment import (
+from meshfold.mesh.member.enrolment.attenuate import attenuate_from
+from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder, RootLock
+from meshfold.mesh.member.enrolment.enrolment import Enrolment, EnrolmentStore
+from meshfold.mesh.member.enrolment.local_enrolment import (
     capabilities_for,
     enrol_locally,
     identity_of,
     local_identity,
     local_voters,
 )
-from meshfold.mesh.enrolment.member_folder import MemberFolder
+from meshfold.mesh.member.enrolment.member_folder import MemberFolder
 
 __all__ = (
     "AuthorityFolder",

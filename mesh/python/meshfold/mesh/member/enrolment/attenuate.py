@@ -7,7 +7,7 @@ from pathlib import Path
 
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment.grant_files import read_grants
+from meshfold.mesh.member.enrolment.grant_files import read_grants
 from meshfold.security import Capability, Caveat, Grant, NodeKeys
 
 __all__ = ("attenuate_from",)

@@ -24,9 +24,15 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker import BrokerAccounts, Permissions, account_update_subject, mint_account, mint_user
-from meshfold.mesh.files import as_config_error, write_private
+from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.transport import Login
+from meshfold.mesh.transport.broker import (
+    BrokerAccounts,
+    Permissions,
+    account_update_subject,
+    mint_account,
+    mint_user,
+)
 from meshfold.security import Authority, Issuer, seal_secret, unseal_secret
 from meshfold.security.keys import destroy, load_secret, save_secret
 from meshfold.security.policy_record import GRACE_MS

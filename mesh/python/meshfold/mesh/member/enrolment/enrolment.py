@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from meshfold.mesh.enrolment.restart_state import RestartState
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.member.enrolment.restart_state import RestartState
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import Login
 from meshfold.security import Grant, Identity, NodeKeys, Trust
 

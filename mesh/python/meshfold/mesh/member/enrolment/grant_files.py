@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from meshfold.mesh.files import write_private
+from meshfold.mesh.base.files import write_private
 from meshfold.security import Grant, Identity
 
 __all__ = ("REVOKED_SUFFIX", "disable_grants", "read_grants", "read_identity", "remove_grants", "save_grants")

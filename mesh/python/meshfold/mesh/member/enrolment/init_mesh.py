@@ -13,11 +13,12 @@ from urllib.parse import urlsplit
 import msgspec
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES, jetstream_config
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment.authority_folder import AuthorityFolder, RootLock
-from meshfold.mesh.enrolment.grant_files import read_identity, save_grants
-from meshfold.mesh.enrolment.local_enrolment import (
+from meshfold.mesh.base.files import as_config_error, write_private
+from meshfold.mesh.base.folders import state_folder
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder, RootLock
+from meshfold.mesh.member.enrolment.grant_files import read_identity, save_grants
+from meshfold.mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     capabilities_for,
     check_voters,
@@ -25,12 +26,11 @@ from meshfold.mesh.enrolment.local_enrolment import (
     narrow_login,
     sign_login,
 )
-from meshfold.mesh.enrolment.member_folder import MemberFile
-from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE, VoterState
-from meshfold.mesh.files import as_config_error, write_private
-from meshfold.mesh.folders import state_folder
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.member.enrolment.member_folder import MemberFile
+from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import check_urls
+from meshfold.mesh.transport.broker.server import CONTROL_LINE_BYTES, PAYLOAD_BYTES, jetstream_config
 from meshfold.security import Authority, Identity
 from meshfold.security.voter_list import Voter, VoterList
 

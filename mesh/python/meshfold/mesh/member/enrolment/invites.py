@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.files import as_config_error, write_private
-from meshfold.mesh.subjects import Subjects, cluster_text
+from meshfold.mesh.base.files import as_config_error, write_private
+from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold.mesh.protocol.subjects import Subjects, cluster_text
+from meshfold.mesh.transport.broker import Permissions
 from meshfold.security import Capability
 from meshfold.security.join import SECRET_BYTES, JoinToken
 

@@ -13,14 +13,14 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshfold.core.errors import ClockSkew, ConfigError, FrameRejected, TransportClosed, TransportTimeout
 from meshfold.core.ports import Transport
-from meshfold.mesh.clock_offset import WARN_MS, ahead_ms, offset_text
-from meshfold.mesh.enrolment.grant_files import save_grants
-from meshfold.mesh.enrolment.member_folder import MemberFile, MemberFolder
-from meshfold.mesh.enrolment.restart_state import RestartState
-from meshfold.mesh.enrolment.voter_state import VOTER_LIST_FILE
-from meshfold.mesh.files import write_private
-from meshfold.mesh.folders import state_folder
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.base.folders import state_folder
+from meshfold.mesh.member.enrolment.grant_files import save_grants
+from meshfold.mesh.member.enrolment.member_folder import MemberFile, MemberFolder
+from meshfold.mesh.member.enrolment.restart_state import RestartState
+from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, NodeKeys

@@ -17,11 +17,11 @@ from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NotLeader
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, Subscribed, Transport
-from meshfold.mesh.clocks import HybridClock
-from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.enrolment.invites import Admission, Invite
-from meshfold.mesh.enrolment.join_client import JoinDocument
-from meshfold.mesh.enrolment.local_enrolment import (
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold.mesh.member.enrolment.invites import Admission, Invite
+from meshfold.mesh.member.enrolment.join_client import JoinDocument
+from meshfold.mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
     IDENTITY_MS,
     capabilities_for,
@@ -29,9 +29,9 @@ from meshfold.mesh.enrolment.local_enrolment import (
     ownership_of,
     sign_login,
 )
-from meshfold.mesh.enrolment.member_folder import MemberFile
-from meshfold.mesh.enrolment.voter_state import VoterState
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.member.enrolment.member_folder import MemberFile
+from meshfold.mesh.member.enrolment.voter_state import VoterState
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.security import Capability, Grant, Identity
 from meshfold.security.join import (
     UNKNOWN_ANSWER,

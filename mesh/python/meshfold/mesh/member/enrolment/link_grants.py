@@ -10,20 +10,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
+from meshfold.mesh.protocol.site_names import is_mirror
 from meshfold.security import Capability, Caveat, CaveatKind, Grant
 from meshfold.security.capability import pattern_covers
 
-__all__ = ("carried", "carries", "is_link_grant", "is_mirror", "link_capabilities", "selects")
+__all__ = ("carried", "carries", "is_link_grant", "link_capabilities", "selects")
 
 _INVITATIONS: Final = "state.internal.invitations."
 #: A link may be away during any number of key rotations.
 _ALL_EPOCHS: Final = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)
-
-
-def is_mirror(pattern: str) -> bool:
-    """Return whether an address or a pattern is only about what came from another site."""
-    return pattern.startswith(f"read.logical.{LINK_PREFIX}")
 
 
 def selects(patterns: Iterable[str], address: str) -> bool:

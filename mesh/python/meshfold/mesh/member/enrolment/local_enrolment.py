@@ -13,10 +13,11 @@ from pathlib import Path
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import LAYERS, PLANES, Action
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment.authority_folder import LOGIN_S_MAX, AuthorityFolder
-from meshfold.mesh.enrolment.enrolment import Enrolment
-from meshfold.mesh.enrolment.grant_files import (
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX, AuthorityFolder
+from meshfold.mesh.member.enrolment.enrolment import Enrolment
+from meshfold.mesh.member.enrolment.grant_files import (
     REVOKED_SUFFIX,
     disable_grants,
     read_grants,
@@ -24,10 +25,10 @@ from meshfold.mesh.enrolment.grant_files import (
     remove_grants,
     save_grants,
 )
-from meshfold.mesh.enrolment.permissions import permissions
-from meshfold.mesh.enrolment.restart_state import RestartState
-from meshfold.mesh.files import write_private
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.member.enrolment.permissions import permissions
+from meshfold.mesh.member.enrolment.restart_state import RestartState
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import Login
 from meshfold.security import Capability, Grant, Identity, NodeKeys, Trust
 
@@ -43,8 +44,6 @@ __all__ = (
 
 OPERATOR = "operator"
 OUTSIDER = "outsider"
-#: Begins the names of the nodes that link this mesh to other sites.
-LINK_PREFIX = "link-"
 IDENTITY_MS = 365 * 86_400_000
 GRANT_MS = 30 * 86_400_000
 #: Logins are valid for a day, and renewed after two thirds of it.

@@ -18,20 +18,20 @@ from pathlib import Path
 
 import msgspec
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.context import Context
-from meshfold.mesh.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.enrolment.enrolment import Enrolment
-from meshfold.mesh.enrolment.grant_files import (
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold.mesh.member.enrolment.enrolment import Enrolment
+from meshfold.mesh.member.enrolment.grant_files import (
     disable_grants,
     read_grants,
     read_identity,
     remove_grants,
     save_grants,
 )
-from meshfold.mesh.enrolment.local_enrolment import sign_login
-from meshfold.mesh.enrolment.restart_state import RestartState
-from meshfold.mesh.files import write_private
-from meshfold.mesh.subjects import Subjects
+from meshfold.mesh.member.enrolment.local_enrolment import sign_login
+from meshfold.mesh.member.enrolment.restart_state import RestartState
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.transport import Login
 from meshfold.mesh.transport.login import check_login
 from meshfold.security import Grant, Identity, NodeKeys, Trust

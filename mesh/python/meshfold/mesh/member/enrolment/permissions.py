@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from meshfold.core.model.registry import Action
-from meshfold.mesh.broker import Permissions
-from meshfold.mesh.subjects import GROUP, Subjects
+from meshfold.mesh.protocol.subjects import GROUP, Subjects
+from meshfold.mesh.transport.broker import Permissions
 from meshfold.security import Grant, Identity
 
 __all__ = ("permissions",)

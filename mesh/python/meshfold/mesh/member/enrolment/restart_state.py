@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.files import FileWriter, write_private
-from meshfold.mesh.folders import FolderLock
+from meshfold.mesh.base.files import FileWriter, write_private
+from meshfold.mesh.base.folders import FolderLock
 from meshfold.security import Identity, NodeKeys, StartRecord, WrapRecord
 
 __all__ = ("RestartState",)

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.apps.host_sampler import Sampler, routes_of
+from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.mesh.node import Node
-from meshfold.mesh.user_modules import import_user_module
+from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
 
 __all__ = ("App", "load_app", "run_app", "run_node")
 

@@ -1,13 +1,13 @@
 """The embedded nats-server, and the JWTs with which a server accepts the logins of a mesh."""
 
-from meshfold.mesh.broker.jwt import (
+from meshfold.mesh.transport.broker.jwt import (
     BrokerAccounts,
     Permissions,
     account_update_subject,
     mint_account,
     mint_user,
 )
-from meshfold.mesh.broker.server import EmbeddedServer, find_server, guarded, server_version
+from meshfold.mesh.transport.broker.server import EmbeddedServer, find_server, guarded, server_version
 
 __all__ = (
     "BrokerAccounts",

@@ -18,8 +18,8 @@ import time
 from pathlib import Path
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.broker import guard
-from meshfold.mesh.broker.jwt import BrokerAccounts
+from meshfold.mesh.transport.broker import guard
+from meshfold.mesh.transport.broker.jwt import BrokerAccounts
 
 __all__ = ("EmbeddedServer", "find_server", "guarded", "jetstream_config", "server_version")
 

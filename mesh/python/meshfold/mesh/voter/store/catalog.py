@@ -1,6 +1,6 @@
 """`Catalog`: the records about durable routes in the control log.
 
-| key below `durable/` | record |
+| key below `store/` | record |
 |---|---|
 | `head` | the stream, and how far it was counted |
 | `route/ADDRESS` | contract, retention and fencing token |
@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeVar
 
 import msgspec
-from meshfold.mesh.durable.messages import Anchor, Retention, Writer
+from meshfold.mesh.store.messages import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.store.usage import Usage

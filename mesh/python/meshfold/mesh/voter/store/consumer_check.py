@@ -9,8 +9,8 @@ from typing import Final
 
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.enrolment.link_grants import carries
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.enrolment.link_grants import carries
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.credential_renewal import is_revoked, logged_grants
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
 from meshfold.mesh.voter.store.catalog import Catalog

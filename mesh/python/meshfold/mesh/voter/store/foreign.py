@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, TypeAlias
 
 from meshfold.core.errors import NotLeader
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.stream import Stream
 

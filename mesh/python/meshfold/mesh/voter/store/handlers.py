@@ -15,7 +15,14 @@ from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, W
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.durable.messages import (
+from meshfold.mesh.live.payloads.server import authorize
+from meshfold.mesh.member.authorization import grants_about, require_action, require_admin
+from meshfold.mesh.member.enrolment.link_grants import carried, carries
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import JOURNALS, TaskName
+from meshfold.mesh.protocol.site_names import LINK_PREFIX
+from meshfold.mesh.rpc.responder import Handlers
+from meshfold.mesh.store.messages import (
     Check,
     Checked,
     Declare,
@@ -31,13 +38,6 @@ from meshfold.mesh.durable.messages import (
     from_document,
     to_document,
 )
-from meshfold.mesh.enrolment.link_grants import carried, carries
-from meshfold.mesh.enrolment.local_enrolment import LINK_PREFIX
-from meshfold.mesh.payloads.server import authorize
-from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.runtime.authorization import grants_about, require_action, require_admin
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import JOURNALS, TaskName
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.keeper import StreamKeeper

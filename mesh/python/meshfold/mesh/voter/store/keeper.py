@@ -13,9 +13,9 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
-from meshfold.mesh.durable.entry_reader import EntryReader
-from meshfold.mesh.durable.messages import Anchor, Following
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold.mesh.store.messages import Anchor, Following
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes

@@ -9,8 +9,8 @@ from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.model.registry import Action
-from meshfold.mesh.durable.proofs import learn_writer
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.proofs import learn_writer
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.security import Grant, Identity

@@ -10,7 +10,7 @@ import asyncio
 from typing import Final
 
 from meshfold.core.errors import MeshfoldError, NotLeader
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.mesh.voter.store.catalog import Catalog
 

@@ -12,9 +12,9 @@ from bisect import bisect_left
 from typing import Final
 
 from meshfold.core.errors import MeshfoldError, StoreDamaged
-from meshfold.mesh.durable.entry_reader import EntryReader
-from meshfold.mesh.durable.messages import Anchor, Following
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold.mesh.store.messages import Anchor, Following
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.stream import Stream

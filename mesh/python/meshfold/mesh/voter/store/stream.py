@@ -19,10 +19,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
-from meshfold.mesh.durable.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
-from meshfold.mesh.durable.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
-from meshfold.mesh.durable.messages import Anchor
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
+from meshfold.mesh.store.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
+from meshfold.mesh.store.messages import Anchor
 
 __all__ = ("StoredMessage", "Stream", "StreamInfo")
 

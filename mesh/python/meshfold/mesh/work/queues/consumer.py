@@ -15,13 +15,13 @@ from meshfold._native import unpack_events
 from meshfold.core.concurrency.iteration import Wake
 from meshfold.core.concurrency.tasks import end_jobs, first_of
 from meshfold.core.errors import MeshfoldError, TransportClosed, WiringError
-from meshfold.mesh.queues.host_client import HostClient
-from meshfold.mesh.queues.job import Job
-from meshfold.mesh.queues.messages import JOBS_MAX, Leased, LeaseQuery, MemberQuery
-from meshfold.mesh.queues.settings import QueueSettings
-from meshfold.mesh.queues.settlements import Settlements, refuse_in_loop
-from meshfold.mesh.records import convert
-from meshfold.mesh.reply import Reply
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.work.queues.host_client import HostClient
+from meshfold.mesh.work.queues.job import Job
+from meshfold.mesh.work.queues.messages import JOBS_MAX, Leased, LeaseQuery, MemberQuery
+from meshfold.mesh.work.queues.settings import QueueSettings
+from meshfold.mesh.work.queues.settlements import Settlements, refuse_in_loop
 
 __all__ = ("QueueConsumer",)
 

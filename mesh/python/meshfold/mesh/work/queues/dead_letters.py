@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 from meshfold._native import pack_events, unpack_events
 from meshfold.core import Event, Route
-from meshfold.mesh.queues.snapshot import DeadLetter
+from meshfold.mesh.work.queues.snapshot import DeadLetter
 
 __all__ = ("DEAD_BYTES_MAX", "DeadLetters")
 

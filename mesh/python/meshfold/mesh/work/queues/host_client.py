@@ -11,13 +11,13 @@ import msgspec
 from meshfold.consensus import Electorate, Leadership
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
-from meshfold.mesh.queues.messages import TASK, AdminQuery
-from meshfold.mesh.queues.snapshot import QueueSnapshot
-from meshfold.mesh.records import convert
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.work.queues.messages import TASK, AdminQuery
+from meshfold.mesh.work.queues.snapshot import QueueSnapshot
 from meshfold.security import Identity
 
 __all__ = ("HostClient",)

@@ -21,12 +21,19 @@ from meshfold._native import (
 from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError, WouldBlock
 from meshfold.core.flow.mailbox import GroupSnapshot
-from meshfold.mesh.queues.dead_letters import DeadLetters
-from meshfold.mesh.queues.messages import JOB_BYTES_MAX, TASK, Leased, LeaseQuery, MemberQuery, SettleQuery
-from meshfold.mesh.queues.settings import QueueSettings
-from meshfold.mesh.queues.snapshot import DeadLetter, QueueSnapshot
-from meshfold.mesh.records import VALUE_BYTES_MAX
-from meshfold.mesh.runtime.work_names import TaskName
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold.mesh.work.queues.dead_letters import DeadLetters
+from meshfold.mesh.work.queues.messages import (
+    JOB_BYTES_MAX,
+    TASK,
+    Leased,
+    LeaseQuery,
+    MemberQuery,
+    SettleQuery,
+)
+from meshfold.mesh.work.queues.settings import QueueSettings
+from meshfold.mesh.work.queues.snapshot import DeadLetter, QueueSnapshot
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
 __all__ = ("QueueTask", "queue_spec")

@@ -8,14 +8,14 @@ from typing import Any
 
 from meshfold.consensus import Electorate
 from meshfold.core.errors import WiringError
-from meshfold.mesh.queues.host_client import HostClient
-from meshfold.mesh.queues.queue_task import queue_spec
-from meshfold.mesh.queues.server import QueueServer
-from meshfold.mesh.queues.settings import QueueSettings
-from meshfold.mesh.queues.work_queue import WorkQueue
+from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.runtime import Runtime
+from meshfold.mesh.work.queues.host_client import HostClient
+from meshfold.mesh.work.queues.queue_task import queue_spec
+from meshfold.mesh.work.queues.server import QueueServer
+from meshfold.mesh.work.queues.settings import QueueSettings
+from meshfold.mesh.work.queues.work_queue import WorkQueue
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.work import Work
 from meshfold.security import Identity

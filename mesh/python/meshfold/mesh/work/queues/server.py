@@ -9,13 +9,13 @@ from typing import Any, Final, TypeVar
 import msgspec
 from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
 from meshfold.core.model.registry import Action
-from meshfold.mesh.queues.messages import TASK, AdminQuery, LeaseQuery, MemberQuery, SettleQuery
-from meshfold.mesh.queues.queue_task import QueueTask
-from meshfold.mesh.records import convert
+from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import require_work
+from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.runtime.authorization import require_action
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import require_work
+from meshfold.mesh.work.queues.messages import TASK, AdminQuery, LeaseQuery, MemberQuery, SettleQuery
+from meshfold.mesh.work.queues.queue_task import QueueTask
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
 from meshfold.security import Identity

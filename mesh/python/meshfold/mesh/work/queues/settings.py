@@ -10,8 +10,8 @@ from meshfold._native import JobTable
 from meshfold.core import MailboxDescriptor, Route
 from meshfold.core.errors import WiringError
 from meshfold.core.model.route import require_same_schema
-from meshfold.mesh.queues.dead_letters import DEAD_BYTES_MAX
-from meshfold.mesh.runtime.work_names import work_pattern
+from meshfold.mesh.member.work_names import work_pattern
+from meshfold.mesh.work.queues.dead_letters import DEAD_BYTES_MAX
 
 __all__ = ("QueueSettings",)
 

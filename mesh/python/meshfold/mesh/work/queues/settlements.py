@@ -12,10 +12,17 @@ from typing import Any
 
 from meshfold.core import Event
 from meshfold.core.errors import LeaseExpired, MeshfoldError, TransportTimeout, WiringError
-from meshfold.mesh.queues.host_client import HostClient
-from meshfold.mesh.queues.messages import JOB_BYTES_MAX, JOBS_MAX, MemberQuery, Outcome, Settled, SettleQuery
-from meshfold.mesh.records import convert
-from meshfold.mesh.reply import is_inside
+from meshfold.mesh.base.reply import is_inside
+from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.work.queues.host_client import HostClient
+from meshfold.mesh.work.queues.messages import (
+    JOB_BYTES_MAX,
+    JOBS_MAX,
+    MemberQuery,
+    Outcome,
+    Settled,
+    SettleQuery,
+)
 
 __all__ = ("Settlement", "Settlements", "refuse_in_loop")
 

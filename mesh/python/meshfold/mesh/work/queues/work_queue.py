@@ -10,14 +10,14 @@ from typing import Final, Generic, TypeVar
 
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.queues.consumer import QueueConsumer
-from meshfold.mesh.queues.host_client import HostClient
-from meshfold.mesh.queues.messages import JOBS_MAX, MemberQuery
-from meshfold.mesh.queues.settings import QueueSettings
-from meshfold.mesh.queues.snapshot import QueueSnapshot
-from meshfold.mesh.reply import Reply
-from meshfold.mesh.runtime.runtime import Runtime
-from meshfold.mesh.runtime.work_names import require_work
+from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import require_work
+from meshfold.mesh.work.queues.consumer import QueueConsumer
+from meshfold.mesh.work.queues.host_client import HostClient
+from meshfold.mesh.work.queues.messages import JOBS_MAX, MemberQuery
+from meshfold.mesh.work.queues.settings import QueueSettings
+from meshfold.mesh.work.queues.snapshot import QueueSnapshot
 from meshfold.mesh.work.work import Work
 
 __all__ = ("WorkQueue",)

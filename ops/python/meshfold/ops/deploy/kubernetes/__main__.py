@@ -1,4 +1,4 @@
-"""The containers of the chart: `python -m meshfold.mesh.deploy.kubernetes prepare SECRET | control SECRET | test HOST...`."""
+"""The containers of the chart: `python -m meshfold.ops.deploy.kubernetes prepare SECRET | control SECRET | test HOST...`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final
 
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.deploy.kubernetes.controller import Controller
-from meshfold.mesh.deploy.kubernetes.pod import VoterPod, log
-from meshfold.mesh.deploy.kubernetes.prepare import prepare
-from meshfold.mesh.deploy.kubernetes.probes import require_voter
+from meshfold.ops.deploy.kubernetes.controller import Controller
+from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
+from meshfold.ops.deploy.kubernetes.prepare import prepare
+from meshfold.ops.deploy.kubernetes.probes import require_voter
 
 __all__ = ()
 

@@ -7,12 +7,12 @@ import re
 import time
 from typing import Any, Final
 
-from meshfold.mesh.deploy.kubernetes import api
-from meshfold.mesh.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
-from meshfold.mesh.deploy.kubernetes.pod import VoterPod, log
-from meshfold.mesh.deploy.kubernetes.prepare import renew_issuer
-from meshfold.mesh.deploy.kubernetes.probes import leads
-from meshfold.mesh.deploy.kubernetes.tokens import renew_tokens
+from meshfold.ops.deploy.kubernetes import api
+from meshfold.ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
+from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
+from meshfold.ops.deploy.kubernetes.prepare import renew_issuer
+from meshfold.ops.deploy.kubernetes.probes import leads
+from meshfold.ops.deploy.kubernetes.tokens import renew_tokens
 
 __all__ = ("Controller",)
 

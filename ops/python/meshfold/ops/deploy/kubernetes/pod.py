@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.context import Context
-from meshfold.mesh.deploy.kubernetes import api
-from meshfold.mesh.deploy.kubernetes.plan import Plan
+from meshfold.mesh.member.context import Context
+from meshfold.ops.deploy.kubernetes import api
+from meshfold.ops.deploy.kubernetes.plan import Plan
 from meshfold.security import Identity
 
 __all__ = ("VoterPod", "log")
@@ -78,7 +78,7 @@ class VoterPod:
             sys.executable,
             "-P",
             "-m",
-            "meshfold.mesh",
+            "meshfold",
             *arguments,
             f"--context={self.folder}/context.json",
             "--json",

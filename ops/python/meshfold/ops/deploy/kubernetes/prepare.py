@@ -9,11 +9,11 @@ import time
 from pathlib import Path
 
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.deploy.kubernetes import api
-from meshfold.mesh.deploy.kubernetes.pod import VoterPod, log
-from meshfold.mesh.enrolment import AuthorityFolder, RootLock
-from meshfold.mesh.enrolment.init_mesh import init_mesh
-from meshfold.mesh.files import write_private
+from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
+from meshfold.mesh.member.enrolment.init_mesh import init_mesh
+from meshfold.ops.deploy.kubernetes import api
+from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
 
 __all__ = ("prepare", "renew_issuer")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from meshfold.mesh.deploy.kubernetes.plan import TOKEN_DAYS, is_due
-from meshfold.mesh.deploy.kubernetes.pod import VoterPod, log
-from meshfold.mesh.enrolment.invites import USES_MAX
+from meshfold.mesh.member.enrolment.invites import USES_MAX
+from meshfold.ops.deploy.kubernetes.plan import TOKEN_DAYS, is_due
+from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold.security.join import JoinToken
 
 __all__ = ("renew_tokens",)

@@ -1,0 +1,104 @@
+"""Run benchmarks: `python -m benchmarks [SUITE] [--quick] [--peers] [--json]`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Callable, Iterable
+
+from benchmarks import actors, durable, failover, growth, latency, local, operators, seal, wire
+from benchmarks.peers import with_peers
+from benchmarks.reference import Case, Result, run_cases, run_figures
+
+__all__ = ("main",)
+
+
+class Run:
+    """The results of the suites that have run, and the peers that are not installed."""
+
+    def __init__(self, *, quick: bool, peers: bool) -> None:
+        self.quick = quick
+        self.peers = peers
+        self.results: list[Result] = []
+        self.missing: list[str] = []
+
+    def measure(self, cases: Iterable[Case]) -> None:
+        """Measure cases that run in this process, beside other libraries if that was asked for."""
+        if self.peers:
+            cases, missing = with_peers(list(cases))
+            self.missing += [line for line in missing if line not in self.missing]
+        self.results += run_cases(cases, quick=self.quick)
+
+
+def _local(run: Run) -> None:
+    run.measure((*local.LOCAL_CASES, *operators.OPERATOR_CASES))
+    run.results += run_figures(growth.GROWTH_FIGURES, quick=run.quick)
+
+
+def _actors(run: Run) -> None:
+    run.measure(actors.ACTOR_CASES)
+    run.results += run_figures(actors.ACTOR_FIGURES, quick=run.quick, runs=1)
+
+
+def _seal(run: Run) -> None:
+    run.measure(seal.SEAL_CASES)
+
+
+def _mesh(run: Run) -> None:
+    run.results += run_cases(wire.WIRE_CASES, quick=run.quick)
+    latencies, missing = latency.run_latency(quick=run.quick, peers=run.peers)
+    run.results += latencies
+    run.missing += missing
+    run.results += failover.run_failover(quick=run.quick)
+
+
+def _durable(run: Run) -> None:
+    run.results += run_cases(durable.durable_cases(peers=run.peers), quick=run.quick, runs=3)
+    run.results += run_figures(durable.DURABLE_FIGURES, quick=run.quick)
+
+
+SUITES: dict[str, Callable[[Run], None]] = {
+    "local": _local,
+    "actors": _actors,
+    "seal": _seal,
+    "mesh": _mesh,
+    "durable": _durable,
+}
+
+
+def _line(result: Result) -> str:
+    if result.wanted is not None:
+        verdict = "" if result.value <= result.wanted else ", and is above it"
+        limit = f"at most {result.wanted:g} is wanted{verdict}"
+        return f"{result.case:<40} {result.value:>12,.2f} {result.unit:<11} {limit}"
+    ratios = ", ".join(f"{ratio:.3f}x {name}" for name, ratio in result.ratio.items())
+    return f"{result.case:<40} {result.value:>12,.0f} {result.unit:<11} {ratios}"
+
+
+def main() -> None:
+    """Run the suite that the command line names, and print its results."""
+    parser = argparse.ArgumentParser("python -m benchmarks", description="Measure the speed of Meshfold.")
+    parser.add_argument("suite", nargs="?", choices=[*SUITES, "all"], default="all")
+    parser.add_argument("--quick", action="store_true", help="one short run of each case")
+    parser.add_argument(
+        "--peers", action="store_true", help="also measure the other libraries that are installed"
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON document")
+    options = parser.parse_args()
+
+    run = Run(quick=options.quick, peers=options.peers)
+    for name in SUITES if options.suite == "all" else [options.suite]:
+        sys.stderr.write(f"measuring {name}\n")
+        SUITES[name](run)
+
+    if options.json:
+        document = {"results": [result.document() for result in run.results], "missing": run.missing}
+        lines = [json.dumps(document)]
+    else:
+        lines = [*map(_line, run.results), *run.missing]
+    sys.stdout.write("\n".join(lines) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,26 @@
+"""The benchmarks run, at a size that measures nothing."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.durable import DURABLE_FIGURES, durable_cases
+from benchmarks.reference import ROOT
+
+
+@pytest.mark.slow
+def test_the_cases_of_the_benchmark_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path))
+    for case in durable_cases(peers=True):
+        assert all(run(10) > 0 for run in (case.run, *case.peers.values()))
+    assert DURABLE_FIGURES[0].run(True) > 0
+
+
+@pytest.mark.slow
+def test_a_quick_run_prints_one_document() -> None:
+    command = [sys.executable, "-m", "benchmarks", "local", "--quick", "--json"]
+    document = json.loads(subprocess.check_output(command, cwd=ROOT))
+    assert "import meshfold.core" in [result["case"] for result in document["results"]]
