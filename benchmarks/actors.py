@@ -28,7 +28,8 @@ def _increment(in_: float) -> float:
 
 
 class _Increment(Actor):
-    in_, out = In(float), Out(float)
+    in_ = In(float)
+    out = Out(float)
 
     def run(self, tick: Tick[None]) -> None:
         tick.done(out=tick[self.in_] + 1.0)
@@ -49,8 +50,11 @@ def _chain(kind: Addable, length: int, run: Run | None = None, port: str = "in")
 def _seconds(net: Network, items: int) -> float:
     """Publish values one by one, and return the processor time until the last result."""
     net.start()
-    graph, first, last = net.graph, net.route("in"), net.route("out")
-    before, begin = graph.flow.published(last), process_time()
+    graph = net.graph
+    first = net.route("in")
+    last = net.route("out")
+    before = graph.flow.published(last)
+    begin = process_time()
     for number in range(items):
         graph.publish(first, float(number))
     net.drain()
@@ -98,7 +102,8 @@ def _each(count: int) -> float:
     first = resident()
     with _chain(_Increment, count) as net:
         net.start()
-        second, graph = resident(), Graph()
+        second = resident()
+        graph = Graph()
         for r in net.graph.routes():
             graph.flow.declare(r.derivative_route(r.addr.stream, schema=r.schema))
         return (second - first - (resident() - second)) * 1000 / count

@@ -42,7 +42,8 @@ SLICES_WAITING: Final = 16
 PEER_DIVISOR: Final = 50
 PEER_IN_FLIGHT: Final = 256
 #: While a reader catches up, 2,000 events a second are published.
-LIVE_EVENTS, LIVE_PAUSE_S = 20, 0.01
+LIVE_EVENTS = 20
+LIVE_PAUSE_S = 0.01
 _VOTER: Final = """
 import pathlib, sys
 from meshfold.mesh import Node
@@ -106,7 +107,8 @@ async def _seconds(work: Awaitable[object]) -> float:
 
 async def _fill(edge: Node, bridge: Bridge, items: int) -> float:
     """Store records, and return how many a second were on the disk and at the broker."""
-    records, waiting = [os.urandom(RECORD_BYTES) for _ in range(SLICE)], list[Awaitable[None]]()
+    records = [os.urandom(RECORD_BYTES) for _ in range(SLICE)]
+    waiting = list[Awaitable[None]]()
     begin = perf_counter()
     for start in range(0, items, SLICE):
         edge.graph.publish_many(RECORDS, records[: items - start])
@@ -125,7 +127,8 @@ async def _consume(items: int, live: int = 0) -> float:
     """A named reader from its start until its graph has all events, while `live` more are published in each pause."""
     async with _producer() as (mesh, edge, shared), mesh.node("reader") as reader:
         await _fill(edge, shared, items)
-        begin, bridge = perf_counter(), reader.read(RECORDS, name="bench")
+        begin = perf_counter()
+        bridge = reader.read(RECORDS, name="bench")
         async with asyncio.timeout(WAIT_S):
             while not (bridge.counters["caught_up"] and bridge.counters["delivered"] >= items):
                 if live:
@@ -135,7 +138,8 @@ async def _consume(items: int, live: int = 0) -> float:
 
 
 async def _peer(items: int, *, consume: bool) -> float:
-    rounds, record = max(1, items // PEER_DIVISOR // PEER_IN_FLIGHT), os.urandom(RECORD_BYTES)
+    rounds = max(1, items // PEER_DIVISOR // PEER_IN_FLIGHT)
+    record = os.urandom(RECORD_BYTES)
     with tempfile.TemporaryDirectory() as folder, LocalMesh(Path(folder)) as mesh:
         async with _plain_stream(mesh) as stream:
             begin = perf_counter()
@@ -144,7 +148,8 @@ async def _peer(items: int, *, consume: bool) -> float:
                     *[await stream.publish_async("plain", record) for _ in range(PEER_IN_FLIGHT)]
                 )
             if consume:
-                begin, left = perf_counter(), rounds * PEER_IN_FLIGHT
+                begin = perf_counter()
+                left = rounds * PEER_IN_FLIGHT
                 async for _ in (await stream.subscribe("plain", ordered_consumer=True)).messages:
                     if not (left := left - 1):
                         break
@@ -153,7 +158,8 @@ async def _peer(items: int, *, consume: bool) -> float:
 
 async def _single(rounds: int) -> float:
     """The median time of one durable event, over that of an fsync plus that of nats-py's acknowledged publish, in turns."""
-    record, times = os.urandom(RECORD_BYTES), list[tuple[float, float, float]]()
+    record = os.urandom(RECORD_BYTES)
+    times = list[tuple[float, float, float]]()
     async with _producer() as (mesh, edge, bridge), _plain_stream(mesh) as stream:
         with tempfile.TemporaryFile(buffering=0) as file:
 

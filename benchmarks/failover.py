@@ -39,8 +39,10 @@ class _Voters:
         self._context = context
         self._processes: dict[str, Process] = {}
         self._jobs = BackgroundTasks()
-        #: the voter that began to lead last, and when, by the monotonic clock
-        self.leader, self.since_s = "", 0.0
+        #: the voter that began to lead last
+        self.leader = ""
+        #: when it began, by the monotonic clock
+        self.since_s = 0.0
         self.elected = asyncio.Event()
 
     async def start(self, name: str) -> None:
@@ -56,7 +58,8 @@ class _Voters:
 
     async def _listen(self, name: str, lines: asyncio.StreamReader) -> None:
         async for line in lines:
-            self.leader, self.since_s = name, float(line)
+            self.leader = name
+            self.since_s = float(line)
             self.elected.set()
 
     async def kill(self, name: str) -> None:
@@ -74,7 +77,8 @@ class _Voters:
 
 async def _measure(mesh: LocalMesh, rounds: int) -> list[Result]:
     assert mesh.context is not None
-    leads_ms, writes_ms = list[float](), list[float]()
+    leads_ms = list[float]()
+    writes_ms = list[float]()
     async with (
         asyncio.timeout(WAIT_S * (rounds + 1)),
         contextlib.aclosing(_Voters(mesh.context.path)) as voters,
@@ -86,7 +90,8 @@ async def _measure(mesh: LocalMesh, rounds: int) -> list[Result]:
                 await asyncio.sleep(SETTLE_S)
                 await client.control_log.put(KEY, b"")
                 voters.elected.clear()
-                killed, begun_s = voters.leader, time.monotonic()
+                killed = voters.leader
+                begun_s = time.monotonic()
                 await voters.kill(killed)
                 await client.control_log.put(KEY, b"")
                 writes_ms.append((time.monotonic() - begun_s) * 1000)
@@ -108,7 +113,8 @@ def run_failover(*, quick: bool = False) -> list[Result]:
 async def _vote(name: str, context: str) -> None:
     async with Node.open(name, context=context) as node:
         say("ready")
-        ended, term = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read)), 0
+        ended = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
+        term = 0
         while not ended.done():
             control = node.session.voter.control
             if control is not None and control.leads and control.log.status().term != term:

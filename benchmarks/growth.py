@@ -23,7 +23,9 @@ __all__ = ("GROWTH_FIGURES", "apart", "resident")
 
 #: Whatever takes longer is broken, not slow.
 PROCESS_S = 600.0
-_FEW, _MANY, _MANY_QUICK = 10, 100_000, 10_000
+_FEW = 10
+_MANY = 100_000
+_MANY_QUICK = 10_000
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -34,7 +36,8 @@ def _floats(count: int) -> list[Route[float]]:
 
 def _round_robin(graph: Graph, routes: list[Route[float]], items: int) -> float:
     """Nanoseconds of one publish."""
-    publish, few = graph.publish, routes[:_FEW]
+    publish = graph.publish
+    few = routes[:_FEW]
     begin = perf_counter_ns()
     for _ in range(items // len(few)):
         for at in few:
@@ -50,8 +53,10 @@ def _best_ratio(one: Callable[[], float], other: Callable[[], float], rounds: in
 
 def many_routes(quick: bool) -> float:
     """What a publish costs in a graph of 100,000 routes, over one in a graph of 10."""
-    big, small = Graph(name="many"), Graph(name="few")
-    many, few = _floats(_MANY_QUICK if quick else _MANY), _floats(_FEW)
+    big = Graph(name="many")
+    small = Graph(name="few")
+    many = _floats(_MANY_QUICK if quick else _MANY)
+    few = _floats(_FEW)
     for graph, routes in ((big, many), (small, few)):
         for at in routes:
             graph.publish(at, 0.0)
@@ -65,7 +70,8 @@ def fan_out(quick: bool) -> float:
     """What one of 1,000 observers costs in a publish, over one of 10."""
 
     def cost(observers: int) -> Callable[[], float]:
-        graph, (at,) = Graph(), _floats(1)
+        graph = Graph()
+        (at,) = _floats(1)
         for _ in range(observers):
             graph.observe(at, lambda event: None)
         items = max(1, (20_000 if quick else 100_000) // observers)
@@ -101,7 +107,8 @@ def rest(count: int) -> float:
 
 def flat(count: int) -> float:
     """MB that a graph grows by over so many events, after a tenth of them, each to an observer and a queue."""
-    graph, (at,) = Graph(), _floats(1)
+    graph = Graph()
+    (at,) = _floats(1)
     graph.observe(at, lambda event: None)
     with graph.stream(at, capacity=256):
         before = 0.0

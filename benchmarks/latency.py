@@ -87,17 +87,20 @@ async def _linked(mesh: LocalMesh, names: list[str]) -> AsyncGenerator[tuple[dic
         port = free.getsockname()[1]
     async with mesh.node("hub") as hub, contextlib.AsyncExitStack() as stack:
         links = {name: await stack.enter_async_context(LINKS[name](Setup(hub, port))) for name in names}
-        program, pipe = "from benchmarks import links; links.main()", asyncio.subprocess.PIPE
+        program = "from benchmarks import links; links.main()"
+        pipe = asyncio.subprocess.PIPE
         arguments = ("-c", program, str(mesh.context.path), str(port), *names)
         child = await asyncio.create_subprocess_exec(
             sys.executable, *arguments, cwd=ROOT, stdin=pipe, stdout=pipe, limit=1 << 24
         )
-        lines, answers = child.stdin, child.stdout
+        lines = child.stdin
+        answers = child.stdout
         assert lines is not None
         assert answers is not None
 
         async def collect(count: int) -> list[int]:
-            took_ns, end_s = list[int](), time.monotonic() + WAIT_S
+            took_ns = list[int]()
+            end_s = time.monotonic() + WAIT_S
             while True:
                 lines.write(b"\n")
                 took_ns += json.loads(await answers.readline())
@@ -136,7 +139,8 @@ async def _outage(mesh: LocalMesh, outage_s: float) -> Result:
     async with _linked(mesh, ["meshfold"]) as (links, collect):
 
         async def publish(seconds: float) -> int:
-            count, begun_s = int(seconds * OUTAGE_RATE_HZ), time.monotonic()
+            count = int(seconds * OUTAGE_RATE_HZ)
+            begun_s = time.monotonic()
             for number in range(count):
                 await links["meshfold"].publish(number)
                 await asyncio.sleep(begun_s + number / OUTAGE_RATE_HZ - time.monotonic())
@@ -159,7 +163,8 @@ def run_latency(*, quick: bool = False, peers: bool = False) -> tuple[list[Resul
     :param quick: one round, and an outage of a second
     :param peers: also measure nats-py and zenoh
     """
-    names, missing = list(LINKS) if peers else ["meshfold"], list[str]()
+    names = list(LINKS) if peers else ["meshfold"]
+    missing = list[str]()
     if peers and find_spec("zenoh") is None:
         names.remove("zenoh")
         missing.append("zenoh is not measured: the package eclipse-zenoh is not installed")

@@ -50,7 +50,8 @@ class Link(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def _meshfold(setup: Setup) -> AsyncGenerator[Link]:
-    node, arrived = setup.node, setup.arrived
+    node = setup.node
+    arrived = setup.arrived
     if arrived is None:
         await node.share(EVENTS).ready(WAIT_S)
     else:
@@ -68,7 +69,9 @@ async def _meshfold(setup: Setup) -> AsyncGenerator[Link]:
 @contextlib.asynccontextmanager
 async def _nats(setup: Setup) -> AsyncGenerator[Link]:
     """Plain nats-py over the same server."""
-    context, key, arrived = setup.node.session.runtime.context, Ed25519PrivateKey.generate(), setup.arrived
+    context = setup.node.session.runtime.context
+    key = Ed25519PrivateKey.generate()
+    arrived = setup.arrived
     assert context.authority_dir is not None
     subjects = ("bench.*", "_INBOX.>")
     jwt = AuthorityFolder.open(context.authority_dir).mint_login(
@@ -102,8 +105,11 @@ async def _nats(setup: Setup) -> AsyncGenerator[Link]:
 @contextlib.asynccontextmanager
 async def _zenoh(setup: Setup) -> AsyncGenerator[Link]:
     """Two zenoh peers with one TCP connection, and no broker."""
-    zenoh, loop, arrived = importlib.import_module("zenoh"), asyncio.get_running_loop(), setup.arrived
-    config, here = zenoh.Config(), json.dumps([f"tcp/127.0.0.1:{setup.zenoh_port}"])
+    zenoh = importlib.import_module("zenoh")
+    loop = asyncio.get_running_loop()
+    arrived = setup.arrived
+    config = zenoh.Config()
+    here = json.dumps([f"tcp/127.0.0.1:{setup.zenoh_port}"])
     config.insert_json5("scouting/multicast/enabled", "false")
     config.insert_json5("listen/endpoints", here if arrived is None else "[]")
     config.insert_json5("connect/endpoints", "[]" if arrived is None else here)
@@ -119,7 +125,8 @@ async def _zenoh(setup: Setup) -> AsyncGenerator[Link]:
             arrived(int(sample.payload.to_bytes()))
 
         async def answered() -> bool:
-            replies, ended = list[Any](), asyncio.Event()
+            replies = list[Any]()
+            ended = asyncio.Event()
             end = partial(loop.call_soon_threadsafe, ended.set)
             # By default each query would start a thread for its callback.
             session.get(

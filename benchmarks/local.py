@@ -27,7 +27,8 @@ def publish_rate(graph: Graph, r: Route[float], items: int) -> float:
 
 def publish_retained(items: int) -> float:
     """Publish floats one at a time with nobody listening."""
-    graph, temperature = Graph(), _temperature()
+    graph = Graph()
+    temperature = _temperature()
     rate = publish_rate(graph, temperature, items)
     assert graph.flow.published(temperature) == items
     return rate
@@ -35,7 +36,8 @@ def publish_retained(items: int) -> float:
 
 def publish_one_observer(items: int, ratio: float | None = None) -> float:
     """Publish to one Python observer. With `ratio`, tracing is on and samples that share of the events."""
-    graph, temperature = Graph(), _temperature()
+    graph = Graph()
+    temperature = _temperature()
     tracing = Tracing(graph)
     if ratio is not None:
         tracing.start(ratio)
@@ -54,7 +56,8 @@ def publish_one_observer(items: int, ratio: float | None = None) -> float:
 
 def publish_many_buffer(items: int) -> float:
     """Publish a buffer of doubles in one call, in slices of 4,096."""
-    graph, temperature = Graph(), _temperature()
+    graph = Graph()
+    temperature = _temperature()
     values = array("d", (float(i) for i in range(4096)))
     rounds = max(1, items // len(values))
     begin = perf_counter()
@@ -67,7 +70,8 @@ def publish_many_buffer(items: int) -> float:
 
 def latest(items: int) -> float:
     """Read the latest value."""
-    graph, temperature = Graph(), _temperature()
+    graph = Graph()
+    temperature = _temperature()
     graph.publish(temperature, 1.0)
     begin = perf_counter()
     for _ in range(items):

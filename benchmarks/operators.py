@@ -49,7 +49,9 @@ def one_at_a_time(plan: Plan) -> Callable[[int], float]:
     """Publish floats one by one through a plan into a route."""
 
     def run(items: int) -> float:
-        graph, source, sink = Graph(), _route("source"), _route("sink")
+        graph = Graph()
+        source = _route("source")
+        sink = _route("sink")
         plan(graph, source).into(sink)
         rate = publish_rate(graph, source, items)
         assert graph.flow.published(sink) > 0
@@ -66,7 +68,9 @@ def batched(plan: Plan) -> Callable[[int], float]:
     """Publish a buffer of doubles, in slices, through a plan into a route."""
 
     def run(items: int) -> float:
-        graph, source, sink = Graph(), _route("source"), _route("sink")
+        graph = Graph()
+        source = _route("source")
+        sink = _route("sink")
         plan(graph, source).into(sink)
         values = array("d", (float(i) for i in range(SLICE)))
         rounds = max(2, items // SLICE)
@@ -84,7 +88,9 @@ def batched(plan: Plan) -> Callable[[int], float]:
 
 def capacitor(items: int) -> float:
     """Publish floats one by one through a capacitor that lets everything pass at once."""
-    graph, source, sink = Graph(), _route("source"), _route("sink")
+    graph = Graph()
+    source = _route("source")
+    sink = _route("sink")
     graph.capacitor(source, sink, capacity=16, immediate=True)
     rate = publish_rate(graph, source, items)
     assert graph.flow.published(sink) == items
@@ -93,7 +99,10 @@ def capacitor(items: int) -> float:
 
 def capacitor_demand(items: int) -> float:
     """Publish floats one by one into a capacitor that keeps the newest; each tenth is followed by a demand."""
-    graph, source, sink, demand = Graph(), _route("source"), _route("sink"), _route("demand")
+    graph = Graph()
+    source = _route("source")
+    sink = _route("sink")
+    demand = _route("demand")
     graph.capacitor(source, sink, demand=demand)
     begin = perf_counter()
     for i in range(items):

@@ -60,7 +60,8 @@ def _reactivex() -> dict[str, Run]:
         return run
 
     def join(items: int) -> float:
-        source, state = subject(), subject()
+        source = subject()
+        state = subject()
         source.pipe(ops.with_latest_from(state), ops.map(sum)).subscribe(_nothing)
         state.on_next(1.0)
         return _push(source.on_next, items)

@@ -79,7 +79,9 @@ def _grant(authority: Authority, keys: NodeKeys, actions: Action, pattern: str) 
 @cache
 def world() -> World:
     """Made once in a run."""
-    authority, tree, voter = Authority.generate(CLUSTER), KeyTree.generate(CLUSTER), NodeKeys.generate()
+    authority = Authority.generate(CLUSTER)
+    tree = KeyTree.generate(CLUSTER)
+    voter = NodeKeys.generate()
     clock = SystemClock()
     identities: dict[bytes, Identity] = {}
     book = GrantBook(CLUSTER, frozenset({authority.grant_pub}), clock=clock, directory=identities.get)
@@ -134,15 +136,20 @@ def _rate(items: int, step: Any) -> float:
 
 def bare_aes(items: int) -> float:
     """AES-256-GCM of 64 KiB as the library gives it, with 200 bytes of associated data."""
-    cipher, data, bound = AESGCM(os.urandom(32)), os.urandom(SECTION_BYTES), os.urandom(200)
+    cipher = AESGCM(os.urandom(32))
+    data = os.urandom(SECTION_BYTES)
+    bound = os.urandom(200)
     nonces = [number.to_bytes(12, "big") for number in range(items + 2)]
     return _rate(items, lambda number: cipher.encrypt(nonces[number - 1], data, bound))
 
 
 def seal_section(items: int) -> float:
     """A 64 KiB payload section with header, counter nonce and bound data, and an empty metadata section."""
-    data, seal, stamp = os.urandom(SECTION_BYTES), world().sealer.events, _stamp()
-    address, schema_id = RECORDS.addr, RECORDS.schema.id
+    data = os.urandom(SECTION_BYTES)
+    seal = world().sealer.events
+    stamp = _stamp()
+    address = RECORDS.addr
+    schema_id = RECORDS.schema.id
     return _rate(
         items,
         lambda number: seal(
@@ -175,7 +182,9 @@ def open_signed(items: int) -> float:
 
 def whole_path(secrecy: Secrecy, items: int) -> float:
     """Carry records from one graph to another: encode, compress, seal, open, decompress and decode."""
-    edge, hub, opener = Graph(name="edge"), Graph(name="hub"), world().opener
+    edge = Graph(name="edge")
+    hub = Graph(name="hub")
+    opener = world().opener
     tap = edge.links.tap(RECORDS, capacity=2 * FRAME_EVENTS_MAX)
     inlet = hub.links.inlet(RECORDS, name="bridge")
     slices = [
@@ -196,7 +205,9 @@ def whole_path(secrecy: Secrecy, items: int) -> float:
 
 def decide(items: int) -> float:
     """A grant decision that was made before."""
-    book, tag, address = world().book, world().sender.tag, RECORDS.addr
+    book = world().book
+    tag = world().sender.tag
+    address = RECORDS.addr
     return _rate(items, lambda number: book.decide(tag, Action.OWN, address))
 
 

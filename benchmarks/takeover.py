@@ -56,7 +56,8 @@ def _round(hub: Node, value: float, expected: float) -> None:
 
 def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
     """Stop the event loop of a node until the stack is closed. Return when the last of its leases ends."""
-    frozen, thawed = threading.Event(), threading.Event()
+    frozen = threading.Event()
+    thawed = threading.Event()
     stack.callback(thawed.set)
     node.session.loop.call_soon_threadsafe(frozen.set)
     node.session.loop.call_soon_threadsafe(thawed.wait)
@@ -72,7 +73,8 @@ async def _leader(hub: Node) -> str:
 
 async def _first_write(hub: Node) -> float:
     """Try a write every 20 ms, and return when the first one was accepted. The voter removes it again."""
-    subject, accepted = hub.session.runtime.subjects.route("s", READINGS.addr), list[float]()
+    subject = hub.session.runtime.subjects.route("s", READINGS.addr)
+    accepted = list[float]()
 
     async def write() -> None:
         with contextlib.suppress(MeshfoldError):
@@ -115,7 +117,8 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
             time.sleep(0.05)
         _round(hub, 1.0, 1.0)
         victim = max(works, key=lambda node: len(works[node].running))
-        lease_end, writable = _freeze(victim, works[victim], stack), None
+        lease_end = _freeze(victim, works[victim], stack)
+        writable = None
         if cluster:
             _kill(servers[Reply(_leader(hub), hub.session.loop).result()])
             writable = Reply(_first_write(hub), hub.session.loop)

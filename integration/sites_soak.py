@@ -36,10 +36,14 @@ from meshfold.mesh.transport.connect import connect_within
 COUNTS = route("edge", "line", "counts", schema=Schema.int())
 RELAY_HOST = "10.78.100.1"
 RELAY = f"nats://{RELAY_HOST}:4222"
-DELAY_S, LOSS, WAIT_S = 0.04, 0.01, 240
+DELAY_S = 0.04
+LOSS = 0.01
+WAIT_S = 240
 #: Seconds between two checks of a condition, and between two bursts of events.
-POLL_S, BURST_S = 0.5, 0.01
-TUNSETIFF, IFF_TUN_NO_PI = 0x400454CA, 0x1001
+POLL_S = 0.5
+BURST_S = 0.01
+TUNSETIFF = 0x400454CA
+IFF_TUN_NO_PI = 0x1001
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -88,7 +92,8 @@ async def run_site(args: argparse.Namespace) -> None:
         await create_links(args, mesh, others)
         names = ("hub", "edge", "reader", *(f"link-{other}" for other in others))
         _, edge, reader, *ends = [await stack.enter_async_context(mesh.node(name)) for name in names]
-        tasks, got = await stack.enter_async_context(asyncio.TaskGroup()), dict[object, list[int]]()
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+        got = dict[object, list[int]]()
 
         def note(event: Event[int]) -> None:
             got.setdefault(event.producer, []).append(event.value)
@@ -100,14 +105,13 @@ async def run_site(args: argparse.Namespace) -> None:
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await meet(args, "ready")
         await publish(args, edge)
-        total, folders = args.rate * args.seconds, sites.LinkFolder.all(mesh.state_dir)
+        total = args.rate * args.seconds
+        folders = sites.LinkFolder.all(mesh.state_dir)
         await until(lambda: sum(map(len, got.values())) >= total * len(others))
         await meet(args, "arrived")
         await until(lambda: all(sites.verify(folder)["equal"] for folder in folders))
-        links, flow = (
-            [sites.status(one) for one in folders],
-            await reader.query("flow", node="reader", timeout=WAIT_S),
-        )
+        links = [sites.status(one) for one in folders]
+        flow = await reader.query("flow", node="reader", timeout=WAIT_S)
         await meet(args, "verified")
     sent, frames, repairs = (sum(one[f"{key}_bytes"] for one in links) for key in ("sent", "frame", "repair"))
     result = {
@@ -134,7 +138,10 @@ class Cable:
     """Two TUN devices, between which packets are delayed and lost."""
 
     def __init__(self, number: int, pid: int) -> None:
-        self.loss, self._number, self._pid, self._rng = LOSS, number, pid, random.Random(number)
+        self.loss = LOSS
+        self._number = number
+        self._pid = pid
+        self._rng = random.Random(number)
         ends = [os.open("/dev/net/tun", os.O_RDWR) for _ in range(2)]
         for end, other, name in zip(ends, ends[::-1], (f"site{number}", "wan"), strict=True):
             fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TUN_NO_PI))
@@ -186,7 +193,8 @@ async def run_network(args: argparse.Namespace, stack: contextlib.ExitStack) -> 
     ip("link set lo up", f"addr add {RELAY_HOST}/32 dev lo")
     start_relay = partial(start, find_server(), "-a", RELAY_HOST, "-l", str(args.folder / "relay.log"))
     command = ("/usr/bin/env", "unshare", "-n", sys.executable, *sys.argv, "--folder", str(args.folder))
-    relay, workers = start_relay(), [start(*command, "--site", str(number)) for number in range(args.sites)]
+    relay = start_relay()
+    workers = [start(*command, "--site", str(number)) for number in range(args.sites)]
     await meet(args, "started")
     cables = [Cable(number, worker.pid) for number, worker in enumerate(workers)]
     client = NatsTransport(RELAY, name="attacker", inbox_prefix="attacker")

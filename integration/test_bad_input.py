@@ -97,7 +97,9 @@ def test_a_path_that_the_shell_should_have_replaced_is_refused(
 def test_a_folder_with_other_files_and_what_is_no_folder_are_refused(
     meshfold: Callable[..., Any], tmp_path: Path
 ) -> None:
-    full, file, loop = tmp_path / "full", tmp_path / "file", tmp_path / "loop"
+    full = tmp_path / "full"
+    file = tmp_path / "file"
+    loop = tmp_path / "loop"
     full.mkdir()
     (full / "notes.txt").write_text("mine")
     file.write_text("mine")

@@ -45,7 +45,8 @@ class Sender:
 async def sender(tmp_path: Path) -> AsyncIterator[Sender]:
     """A sender at the server `near`. A reader at the server `far` subscribes to `frames`."""
     async with AsyncExitStack() as stack:
-        routes, transports = [], []
+        routes = []
+        transports = []
         for name in ("near", "far"):
             server = Server(tmp_path / name, CLUSTER.format(name, json.dumps(routes)))
             stack.callback(server.kill)

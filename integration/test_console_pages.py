@@ -104,7 +104,8 @@ async def test_the_keyboard_leads_from_the_map_to_the_causes_of_a_value(page: Pa
 
 
 async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page: Page, plant: Plant) -> None:
-    notes, base = route("guest", "log", "notes", schema=Schema.str()), page.url.partition("#")[0]
+    notes = route("guest", "log", "notes", schema=Schema.str())
+    base = page.url.partition("#")[0]
     async with Node("guest", plant.mesh.context, telemetry=TelemetrySettings(on=True)) as guest:
         await guest.share(notes).ready(60)
         await visit(page, f"{base}#/route/{notes.text}")
@@ -133,7 +134,8 @@ async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Pl
 
 
 async def test_a_route_shows_the_queue_and_the_losses_of_a_slow_stream(page: Page, plant: Plant) -> None:
-    counts, reader = route("counter", "in", "counts", schema=Schema.int()), plant.nodes["hub"]
+    counts = route("counter", "in", "counts", schema=Schema.int())
+    reader = plant.nodes["hub"]
     async with plant.mesh.node("counter") as counter:
         await counter.share(counts).ready(60)
         changes = (

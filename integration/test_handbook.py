@@ -67,7 +67,8 @@ class Plant:
         ip(f"netns add {self._switch}")
         ip(f"-n {self._switch} link add switch up type bridge")
         for name, number in ADDRESSES.items():
-            space, hardware = self._switch + name, f"02:00:00:00:00:0{number}"
+            space = self._switch + name
+            hardware = f"02:00:00:00:00:0{number}"
             ip(f"netns add {space}")
             ip(
                 f"-n {self._switch} link add to-{name} type veth peer name wire address {hardware} netns {space}"

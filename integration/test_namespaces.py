@@ -23,7 +23,9 @@ from meshfold.mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.slow
 
-BROKER, HUB, EDGE = "10.77.0.1", "10.77.0.2", "10.77.0.3"
+BROKER = "10.77.0.1"
+HUB = "10.77.0.2"
+EDGE = "10.77.0.3"
 
 #: A program that reads every packet in its network namespace until SIGTERM. Then it prints the number of bytes, and how often
 #: each text occurred.

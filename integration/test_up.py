@@ -42,7 +42,8 @@ def test_up_delivers_sealed_routes_and_refuses_the_outsider(up: Callable[..., An
     assert document["leader"]["term"] >= 1
     assert {cause["node"] for cause in document["why"]["causes"]} == {"edge"}
     spans = {span["name"]: span for span in document["trace"]["spans"]}
-    derived, arrived = spans["publish hub/host/pressure"], spans["process hub/host/pressure"]
+    derived = spans["publish hub/host/pressure"]
+    arrived = spans["process hub/host/pressure"]
     assert (derived["service"], arrived["service"]) == ("hub", "edge")
     assert (derived["parent"], arrived["parent"]) == (None, derived["span_id"])
     assert len(derived["links"]) == 2

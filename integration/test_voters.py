@@ -116,14 +116,17 @@ def test_a_mesh_outlives_the_machine_of_any_one_voter_and_waits_for_a_majority(v
 
 def test_the_guide_leads_from_one_voter_to_three_and_through_losses(tmp_path: Path) -> None:
     machines = {name: Machine(tmp_path / name) for name in (*NAMES, "hub-4")}
-    first, second = machines["hub-1"], machines["hub-2"]
-    key, running = ("--key-file", str(tmp_path / "root.key")), dict[str, Any]()
+    first = machines["hub-1"]
+    second = machines["hub-2"]
+    key = ("--key-file", str(tmp_path / "root.key"))
+    running = dict[str, Any]()
     first.ask("init", "--dir", "node", "--voter", "hub-1", "--grace", "2h", *key)
     conf = (first.folder / "node" / "nats-server.conf").read_text().splitlines()
     server = Server(tmp_path / "server", "\n".join(one for one in conf if not one.startswith("listen")))
 
     def start(name: str, invited_at: Machine | None = None) -> None:
-        machine, runs = machines[name], machines[name].logs().count(" runs in mesh ")
+        machine = machines[name]
+        runs = machines[name].logs().count(" runs in mesh ")
         machine.environ["NATS_URL"] = server.url
         if invited_at is not None:
             machine.environ["MESHFOLD_JOIN_TOKEN"] = invited_at.ask("invite", name, "--owner", "kiln")[

@@ -28,7 +28,8 @@ def hub() -> None:
     with Node.open("hub") as node:
 
         def both(event: object) -> None:
-            one, two = node.graph.latest(RAW), node.graph.latest(OTHER)
+            one = node.graph.latest(RAW)
+            two = node.graph.latest(OTHER)
             if one is not None and two is not None:
                 node.graph.publish(WORST, max(one.value, two.value), parents=(one, two))
 

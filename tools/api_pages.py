@@ -126,7 +126,8 @@ def pages() -> dict[str, str]:
     """Return the text of each page by the name of its file."""
     found = {"index.md": "# Python API\n\nWritten from the docstrings by `tools/api_pages.py`.\n\n"}
     for package, things in packages().items():
-        file, about = f"{package.removeprefix('meshfold.')}.md", prose(importlib.import_module(package))
+        file = f"{package.removeprefix('meshfold.')}.md"
+        about = prose(importlib.import_module(package))
         parts = [part for name in sorted(things) for part in section(name, things[name]) if part]
         found[file] = "\n\n".join([f"# {package}", about, *parts]) + "\n"
         found["index.md"] += f"- [{package}]({file}): {' '.join(about.split(chr(10) * 2)[0].split())}\n"
@@ -135,7 +136,8 @@ def pages() -> dict[str, str]:
 
 def main() -> int:
     """Write the pages, or name those that are outdated."""
-    wanted, present = pages(), {path.name: path.read_text("utf-8") for path in FOLDER.glob("*.md")}
+    wanted = pages()
+    present = {path.name: path.read_text("utf-8") for path in FOLDER.glob("*.md")}
     if "--check" in sys.argv[1:]:
         stale = sorted(name for name in wanted | present if wanted.get(name) != present.get(name))
         sys.stdout.writelines(f"{name} is outdated: run python tools/api_pages.py\n" for name in stale)

@@ -136,7 +136,9 @@ class Faults:
 
     def kinds(self) -> list[Callable[[], Awaitable[object]]]:
         """One fault of each kind, in random order. Each picks its victims when it begins."""
-        mesh, pick, servers = self._mesh, self._chance.choice, self._mesh.network.names
+        mesh = self._mesh
+        pick = self._chance.choice
+        servers = self._mesh.network.names
 
         def node() -> str:
             return pick(sorted(set(mesh.processes) - set(mesh.voters)) or mesh.voters)
@@ -252,7 +254,8 @@ async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]
         times[what].append(time.monotonic() - began_s)
 
     async def log_in() -> None:
-        credentials, runtime = driver.session.credentials, driver.session.runtime
+        credentials = driver.session.credentials
+        runtime = driver.session.runtime
         login = (path := mesh.folder / "driver" / "login.jwt").read_text()
         credentials.renew_login_soon()
         await runtime.login_current.wait()
@@ -287,7 +290,8 @@ def _summary(all_s: list[float]) -> dict[str, int]:
 
 async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Run a scenario. The document has `failed`, a sentence for each check that did not hold."""
-    chance, scenario = random.Random(options.seed), options.scenario
+    chance = random.Random(options.seed)
+    scenario = options.scenario
     document: dict[str, Any] = {"scenario": scenario, "seed": options.seed, "failed": []}
     async with contextlib.AsyncExitStack() as stack:
         mesh = ChaosMesh(folder, stack, servers=options.servers, proxied=scenario == "faults")

@@ -58,7 +58,10 @@ async def _share(node: Node) -> Bridge:
 
 async def source(node: Node, stop: asyncio.Event) -> None:
     """Publish while the file `store` exists, and write down how many events have reached the level `queued`."""
-    bridge, run, count, last_s = await _share(node), _next_run(), 0, time.monotonic()
+    bridge = await _share(node)
+    run = _next_run()
+    count = 0
+    last_s = time.monotonic()
     while not stop.is_set():
         await asyncio.sleep(0.02)
         due = int((time.monotonic() - last_s) * EVENTS_PER_S)
@@ -96,7 +99,8 @@ def tally(acknowledged: set[int], numbers: list[int], counted: list[int]) -> dic
 
 
 def _read(node: Node) -> tuple[list[int], list[int]]:
-    numbers, counted = list[int](), list[int]()
+    numbers = list[int]()
+    counted = list[int]()
     node.graph.observe(NUMBERS, lambda event: numbers.append(event.value))
     node.graph.observe(COUNTED, lambda event: counted.append(event.value))
     node.read(NUMBERS, since="first")

@@ -83,7 +83,9 @@ async def note_terms(node: Node, stop: asyncio.Event) -> None:
 async def produce(node: Node, stop: asyncio.Event) -> None:
     """Publish rising numbers while the file `produce` exists. Each run begins above the last one."""
     node.share(NUMBERS)
-    first, count, last_s = time.monotonic_ns(), 0, time.monotonic()
+    first = time.monotonic_ns()
+    count = 0
+    last_s = time.monotonic()
     while not stop.is_set():
         await asyncio.sleep(0.05)
         due = int((time.monotonic() - last_s) * EVENTS_PER_S)
@@ -111,7 +113,9 @@ class Tally:
 
     def note(self, event: Event[int]) -> None:
         """Count an event, and check its order."""
-        counts, value, refetched = self._counts, event.value, Taint.ORDER_KEYED in event.taints
+        counts = self._counts
+        value = event.value
+        refetched = Taint.ORDER_KEYED in event.taints
         counts["refetched" if refetched else "received"] += 1
         newest = self._newest.get(event.incarnation)
         if newest is None and not refetched:
@@ -247,7 +251,8 @@ class Decisions(Workload):
         self._tried = value + 1
         index = await log.compare_and_set(self.KEY, b"%d" % self._tried, version)
         if index is not None:
-            self._acknowledged, self._index = self._tried, index
+            self._acknowledged = self._tried
+            self._index = index
 
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
         """Stop writing. Also check that no term had two leaders."""

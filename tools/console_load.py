@@ -49,7 +49,8 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
     nodes = [await stack.enter_async_context(mesh.node(name)) for name in names]
     publishers: list[Callable[[float], object]] = []
     for place in range(1, options.nodes):
-        owner, reader = nodes[place], nodes[(place - 1) // options.fan_in]
+        owner = nodes[place]
+        reader = nodes[(place - 1) // options.fan_in]
         say(f"sharing the routes of {owner.name}")
         for number in range(place - 1, options.routes, options.nodes - 1):
             one = route(owner.name, "load", f"r{number}", schema=Schema.float())

@@ -16,7 +16,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "examples"
-BEGIN, END = "<!-- examples: written by tools/examples.py -->", "<!-- examples end -->"
+BEGIN = "<!-- examples: written by tools/examples.py -->"
+END = "<!-- examples end -->"
 #: The files that can contain the description. The first one that exists is used.
 MAIN = ("main.py", "read.py", "run.sh")
 #: Document -> path from the document to the examples.
@@ -56,7 +57,8 @@ def table(prefix: str) -> str:
 
 def renew(text: str, prefix: str) -> str:
     """Return a document with an up-to-date table."""
-    begin, end = text.find(BEGIN), text.find(END)
+    begin = text.find(BEGIN)
+    end = text.find(END)
     if begin < 0 or end < begin:
         raise SystemExit(f"examples: a document does not contain the markers {BEGIN} and {END}")
     return text[:begin] + table(prefix) + text[end + len(END) :]

@@ -79,7 +79,8 @@ def fuzz(target: Target, seconds: float, seed: int) -> tuple[int, int, str]:
     rng = random.Random(seed)
     corpus = list(target.seeds)
     ways = {target.run(data) for data in corpus}
-    count, end = 0, time.monotonic() + seconds
+    count = 0
+    end = time.monotonic() + seconds
     while time.monotonic() < end:
         for _ in range(64):
             data = changed(rng.choice(corpus), corpus, rng)

@@ -20,7 +20,8 @@ from typing import Any
 
 from parity import ROOT, Test, doubtful, passed, test_functions
 
-SOURCE, TARGET = ROOT / "docs/hostile.toml", ROOT / "docs/hostile.md"
+SOURCE = ROOT / "docs/hostile.toml"
+TARGET = ROOT / "docs/hostile.md"
 #: Rows of docs/parity.toml may come first in the name (`test_m120_hf3_...`).
 NAME = re.compile(r"test(?:_[mr]\d+)*((?:_(?:and_|to_)?h[wgksf]\d+)+)_")
 PART = re.compile(r"_(and_|to_)?(h[wgksf])(\d+)")

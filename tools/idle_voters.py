@@ -108,7 +108,8 @@ def slow_disk(folder: Path, disk_ms: int) -> tuple[dict[str, str], Path]:
     """
     if (compiler := shutil.which("cc")) is None:
         sys.exit("--disk-ms needs a C compiler, but `cc` was not found")
-    made, switch = folder / "slow.so", folder / "slow"
+    made = folder / "slow.so"
+    switch = folder / "slow"
     options = ["-shared", "-fPIC", f'-DWHILE="{switch}"', f"-DDISK_MS={disk_ms}", "-xc", "-", "-o", str(made)]
     subprocess.run([compiler, *options], input=SLOW_DISK, text=True, check=True)
     return {"LD_PRELOAD": str(made)}, switch
@@ -130,7 +131,8 @@ def run(groups: int, seconds: float, disk_ms: int, tell: Callable[[str], object]
     """Start the groups, watch them, and return how many elections each one had."""
     outcome = Outcome(seconds, disk_ms)
     with tempfile.TemporaryDirectory(prefix="idle-voters-") as made, contextlib.ExitStack() as stack:
-        folder, env = Path(made), dict[str, str]()
+        folder = Path(made)
+        env = dict[str, str]()
         os.environ["MESHFOLD_CONTEXTS"] = str(folder / "contexts")
         if disk_ms:
             env, switch = slow_disk(folder, disk_ms)

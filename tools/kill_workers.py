@@ -87,7 +87,8 @@ class Workers:
 
     def __init__(self, mode: str, mesh: LocalMesh) -> None:
         assert mesh.context is not None
-        self._mode, self._context = mode, mesh.context.path
+        self._mode = mode
+        self._context = mesh.context.path
         self._running: dict[str, BaseProcess] = {}
         self.pauses = 0
         for name in WORKERS:
@@ -125,7 +126,9 @@ class Comparison:
     """Feeds the mesh and one local graph with the same events, and counts the outputs of both."""
 
     def __init__(self, mode: str, hub: Node) -> None:
-        self._mode, self._hub, self._alone = mode, hub, Graph()
+        self._mode = mode
+        self._hub = hub
+        self._alone = Graph()
         self._sent = 0
         self.expected: list[tuple[Any, ...]] = []
         self.got: list[tuple[Any, ...]] = []
@@ -170,10 +173,12 @@ class Comparison:
 
     def wait_for(self, count: int) -> bool:
         """Wait until so many outputs have arrived. Return False if none arrives for too long."""
-        seen, since = -1, 0.0
+        seen = -1
+        since = 0.0
         while len(self.got) < count:
             if len(self.got) != seen:
-                seen, since = len(self.got), time.monotonic()
+                seen = len(self.got)
+                since = time.monotonic()
             if time.monotonic() - since > STALL_S:
                 return False
             time.sleep(0.02)
@@ -188,9 +193,12 @@ def run(
     mode: str, folder: Path, events: int, kills: int, seed: int, say: Callable[[str], object]
 ) -> dict[str, Any]:
     """Run one comparison, and return its figures."""
-    chance, began, killed = random.Random(seed), time.monotonic(), 0
+    chance = random.Random(seed)
+    began = time.monotonic()
+    killed = 0
     with LocalMesh(folder) as mesh, mesh.node("hub") as hub:
-        both, workers = Comparison(mode, hub), Workers(mode, mesh)
+        both = Comparison(mode, hub)
+        workers = Workers(mode, mesh)
         try:
             both.feed(events // (kills + 1), chance)
             # Each kill waits for most outputs of the round before it, so that it hits workers that have something to lose.
@@ -206,7 +214,8 @@ def run(
                 time.sleep(3 * LEASE_S)
         finally:
             workers.close()
-    expected, got = Counter(both.expected), Counter(both.got)
+    expected = Counter(both.expected)
+    got = Counter(both.got)
     return {
         "seed": seed,
         "kills": killed,

@@ -21,7 +21,8 @@ from typing import Any
 from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parent.parent
-SOURCE, TARGET = ROOT / "docs/parity.toml", ROOT / "docs/parity.md"
+SOURCE = ROOT / "docs/parity.toml"
+TARGET = ROOT / "docs/parity.md"
 NAME = re.compile(r"test((?:_[mr]\d+)+)_")
 RUST = re.compile(r"#\[test\]\s+fn (test(?:_[mr]\d+)+_\w+)", re.MULTILINE)
 PLACES = ("core", "security", "consensus", "mesh", "ops", "integration", "examples")

@@ -50,7 +50,8 @@ def main() -> int:
         (ROOT / LIST).write_text("".join(f"{name}\n" for name in found), "utf-8")
         return 0
     listed = (ROOT / LIST).read_text("utf-8").splitlines()
-    added, gone = sorted(set(found) - set(listed)), sorted(set(listed) - set(found))
+    added = sorted(set(found) - set(listed))
+    gone = sorted(set(listed) - set(found))
     sys.stdout.writelines(f"{LIST}: {name} is public, but not in the list\n" for name in added)
     sys.stdout.writelines(f"{LIST}: {name} is in the list, but not public\n" for name in gone)
     return 1 if added or gone else 0

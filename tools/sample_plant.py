@@ -92,7 +92,8 @@ async def link_office(stack: contextlib.AsyncExitStack, plant: LocalMesh, folder
     office = stack.enter_context(LocalMesh(folder / "office", name="head-office"))
     await stack.enter_async_context(office.node("hub"))
     assert plant.context is not None and office.context is not None
-    relay, rules = stack.enter_context(plain_server()), sites.Rules(routes=(rain.address,), interval_s=1.0)
+    relay = stack.enter_context(plain_server())
+    rules = sites.Rules(routes=(rain.address,), interval_s=1.0)
     sites.join(
         office.context, sites.invite(plant.context, office.name, relay, rules), sites.Rules(interval_s=1.0)
     )

@@ -87,8 +87,10 @@ def real(mesh: LocalMesh, count: int, routes: int, seconds: float) -> dict[str, 
             _alive(nodes[-1])
             sys.stderr.write(f"\r{number + 1} of {count} nodes" if sys.stderr.isatty() else "")
         time.sleep(SETTLE_S)
-        server, pids = mesh.server.pid, [node.pid for node in nodes]
-        before, written = {pid: _cpu_s(pid) for pid in (*pids, server)}, _field(server, "io", "wchar")
+        server = mesh.server.pid
+        pids = [node.pid for node in nodes]
+        before = {pid: _cpu_s(pid) for pid in (*pids, server)}
+        written = _field(server, "io", "wchar")
         time.sleep(seconds)
         *cores, server_cores = ((_cpu_s(pid) - cpu_s) / seconds for pid, cpu_s in before.items())
         return {

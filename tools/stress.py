@@ -67,7 +67,8 @@ class Ordered:
     """
 
     def __init__(self, name: str, *, whole: bool) -> None:
-        self.name, self.whole = name, whole
+        self.name = name
+        self.whole = whole
         self.last = self.count = self.faults = 0
 
     def __call__(self, event: Event[int]) -> None:
@@ -100,8 +101,10 @@ class Stress:
     """One run: the graph, its observers and the threads."""
 
     def __init__(self, events: int, tell: Callable[[str], object]) -> None:
-        self.events, self.tell = events, tell
-        self.graph, self.outcome = Graph(name="stress"), Outcome(events)
+        self.events = events
+        self.tell = tell
+        self.graph = Graph(name="stress")
+        self.outcome = Outcome(events)
         self.inside = Ordered("inside the turn", whole=True)
         self.slow = Ordered("the slow observer", whole=False)
         self.lossless = Ordered("the lossless stream", whole=True)
@@ -136,7 +139,8 @@ class Stress:
 
     def swap(self) -> None:
         """Replace an operator again and again."""
-        operator, at = self.graph.pipe(SOURCE).map(mean(10)).into(MEANS), 0
+        operator = self.graph.pipe(SOURCE).map(mean(10)).into(MEANS)
+        at = 0
         while not self.done.is_set():
             if self.graph.flow.published(SOURCE) >= at + SWAPS_EACH:
                 operator.close()
@@ -148,7 +152,8 @@ class Stress:
 
     def measure(self) -> None:
         """Measure the memory regularly."""
-        step, outcome = 0, self.outcome
+        step = 0
+        outcome = self.outcome
         while not self.done.is_set():
             part = self.graph.flow.published(SOURCE) / self.events
             if part >= WARM_PART:
@@ -186,9 +191,11 @@ def judge(graph: Graph, outcome: Outcome, slow: EdgeCounters) -> None:
 
     :param slow: the counters of the slow observer
     """
-    wrong, events = outcome.wrong, outcome.events
+    wrong = outcome.wrong
+    events = outcome.events
     outcome.raised = graph.failures()[0]
-    outcome.slow_delivered, outcome.slow_pending = slow.delivered, slow.pending
+    outcome.slow_delivered = slow.delivered
+    outcome.slow_pending = slow.pending
     outcome.slow_dropped = sum(slow.dropped.values())
     if graph.flow.published(SOURCE) != events:
         wrong.append(f"{graph.flow.published(SOURCE)} of {events} events were numbered")

@@ -113,7 +113,8 @@ def test_power_cuts_at_any_operation_undo_no_vote_and_no_entry_that_was_promised
     rng = random.Random(seed)
     disk = SimDisk()
     voted: dict[int, int] = {}
-    term, promised = 1, 1
+    term = 1
+    promised = 1
     for _ in range(20):
         left = rng.randint(1, 40)
 

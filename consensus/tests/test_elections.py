@@ -10,7 +10,8 @@ from meshfold.consensus.timing import LeaseTiming, check_lease
 from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull
 
 MS = 1_000_000
-A, B = Holder("aa", "a", "1", 300), Holder("bb", "b", "1", 300)
+A = Holder("aa", "a", "1", 300)
+B = Holder("bb", "b", "1", 300)
 
 
 class Hands:

@@ -161,7 +161,8 @@ class Node:
 
     def tick(self) -> None:
         """Send a keep-alive or campaign, every 50 ms."""
-        rng, world = self.world.rng, self.world
+        rng = self.world.rng
+        world = self.world
         if rng.random() < 0.01:
             self.paused_until = world.now + int(rng.uniform(50, 1500) * MS)
             world.counts["pauses"] += 1
@@ -197,7 +198,8 @@ class Node:
             return
         holding = Holding(sent_ns=sent, held_ns=self.world.timing.held_ns, now_ns=self.clock())
         if holding.valid(self.clock()):
-            self.holding, self.token = holding, found
+            self.holding = holding
+            self.token = found
             self.world.counts["leaderships"] += 1
 
     def on_kept(self, number: int, kept: bool, sent: int) -> None:

@@ -40,7 +40,8 @@ def test_processes_share_a_fence(tmp_path: Path) -> None:
 
 
 def test_an_effect_inside_hold_keeps_a_newer_leader_waiting(tmp_path: Path) -> None:
-    fence, other = Fence(tmp_path / "fence"), Fence(tmp_path / "fence")
+    fence = Fence(tmp_path / "fence")
+    other = Fence(tmp_path / "fence")
     order: list[str] = []
 
     def take_over() -> None:

@@ -52,11 +52,13 @@ async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_
 
 
 async def test_many_owners_that_take_all_they_can_leave_room_for_the_next() -> None:
-    usage, value = Usage(), 1 << 20
+    usage = Usage()
+    value = 1 << 20
 
     def fill(owner: str) -> int:
         """Store smaller and smaller values until none is accepted. Returns the number of bytes."""
-        size, number = value, 0
+        size = value
+        number = 0
         while size:
             command = Command(Op.PUT, f"app/{owner}/{number}", bytes(size))
             try:

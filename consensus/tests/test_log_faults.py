@@ -37,7 +37,8 @@ async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
     acked: dict[str, bytes] = {}
     #: what a cut left open: it may be there or not, but not anything else
     maybe: dict[str, bytes | None] = {}
-    highest, terms = 0, 0
+    highest = 0
+    terms = 0
     for _ in range(12):
         left = rng.randint(1, 60)
 
@@ -56,13 +57,15 @@ async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
                 assert value == acked.get(key) or (key in maybe and value == maybe[key]), f"seed {seed}"
             for key in acked:
                 assert key in found or (key in maybe and maybe[key] is None), f"seed {seed}: {key} is lost"
-            acked, maybe = found, {}
+            acked = found
+            maybe = {}
             status = log.status()
             assert status.term > terms, f"seed {seed}: term {status.term} twice"
             assert status.commit >= highest, f"seed {seed}"
             terms = status.term
             while True:
-                key, value = f"k{rng.randrange(6)}", rng.randbytes(rng.randrange(80))
+                key = f"k{rng.randrange(6)}"
+                value = rng.randbytes(rng.randrange(80))
                 if key in acked and rng.random() < 0.2:
                     maybe = {key: None}
                     index = await log.delete(key)
@@ -72,7 +75,8 @@ async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
                     index = await log.put(key, value)
                     acked[key] = value
                 assert index > highest, f"seed {seed}: index {index} twice"
-                highest, maybe = index, {}
+                highest = index
+                maybe = {}
         except (PowerCut, NoQuorum):
             assert left <= 0, f"seed {seed}: refused without a cut"
         if log is not None:
@@ -159,7 +163,8 @@ async def test_hf3_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pyte
     log = on(disk)
     for at in range(14):
         await log.put(f"k{at % 5}", bytes([at]) * 20)
-    expected, commit = dict(await log.snapshot()), log.status().commit
+    expected = dict(await log.snapshot())
+    commit = log.status().commit
     log.close()
     assert any(name.startswith("snapshot.") for name in disk.names())
     whole = {name: file.content for name, file in disk.files.items()}
@@ -316,14 +321,17 @@ async def test_hf3_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
     log = on(disk)
     await log.put("one", b"1")
     log.close()
-    state, entries = disk.files["state"], disk.files["log.0"]
+    state = disk.files["state"]
+    entries = disk.files["log.0"]
     newest = max((0, SLOT_BYTES), key=lambda at: int.from_bytes(state.content[at : at + 8], "big"))
-    whole_state, whole_log = state.content, entries.content
+    whole_state = state.content
+    whole_log = entries.content
     broken = bytearray(whole_state)
     broken[newest + 20] ^= 1
     entries.content = whole_log + b"torn"
     on(disk).close()
-    state.content, entries.content = bytes(broken), whole_log + b"torn"
+    state.content = bytes(broken)
+    entries.content = whole_log + b"torn"
     with pytest.raises(StoreDamaged, match="state is lost or damaged"):
         on(disk)
     on(disk, recover_to=len(whole_log)).close()
@@ -350,7 +358,8 @@ async def test_hf10_behind_a_disk_that_stands_still_only_so_many_wait(
     disk = SimDisk()
     log = on(disk)
     await log.put("before", b"1")
-    goes_on, stands = threading.Event(), threading.Event()
+    goes_on = threading.Event()
+    stands = threading.Event()
     batches: list[int] = []
 
     def stand_still(kind: str, name: str) -> None:

@@ -78,7 +78,8 @@ async def read(log: SoloLog) -> Mapping[str, Versioned]:
 def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
-    highest, term = 0, 0
+    highest = 0
+    term = 0
     for life in range(KILLS):
         acked: dict[int, tuple[int, int]] = {}
         writer = subprocess.Popen(

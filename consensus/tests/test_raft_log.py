@@ -64,7 +64,8 @@ class Network:
 
 class _Wire:
     def __init__(self, network: Network, sender: int) -> None:
-        self._network, self._sender = network, sender
+        self._network = network
+        self._sender = sender
 
     def send(self, to: int, data: bytes) -> None:
         self._network.send(self._sender, to, data)

@@ -19,7 +19,8 @@ from sample_actors import PATIENCE, Total
 
 
 def run(folder: Path, events: int, seed: int) -> None:
-    log, chance = os.open(folder / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT), random.Random(seed)
+    log = os.open(folder / "log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    chance = random.Random(seed)
     steps = iter(range(chance.randrange(1, 120)))
 
     def note(*words: object) -> None:

@@ -72,7 +72,8 @@ class Mix(Actor):
         }
 
     def run(self, tick: Tick[Mix.State]) -> None:
-        shape, values = self.config.shape, [tick[port] for port in tick.ports]
+        shape = self.config.shape
+        values = [tick[port] for port in tick.ports]
         tick.state.last = shape.result(tick.state.last, values)
         tick.emit("out", tick.state.last)
         if shape.fails and values[0] % shape.fails == 0 and (shape.gives_up or tick.attempt == 1):

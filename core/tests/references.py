@@ -61,7 +61,10 @@ class Windows:
     def __init__(
         self, width: int, slide: int, grace: int, disorder: int | None, result: Callable[[list[int]], Any]
     ) -> None:
-        self.width, self.slide, self.grace, self.result = width, slide, grace, result
+        self.width = width
+        self.slide = slide
+        self.grace = grace
+        self.result = result
         self.watermark = Watermark(disorder)
         self.entries: list[Entry] = []
         self.fresh: set[tuple[int, str]] = set()
@@ -117,7 +120,9 @@ class Sessions:
     def __init__(
         self, gap: int, grace: int, disorder: int | None, result: Callable[[list[int]], Any]
     ) -> None:
-        self.gap, self.grace, self.result = gap, grace, result
+        self.gap = gap
+        self.grace = grace
+        self.result = result
         self.watermark = Watermark(disorder)
         self.sessions: list[Session] = []
         self.results: list[Result] = []
@@ -167,7 +172,8 @@ class IntervalJoin:
     """Pairs of one key that are at most `within` apart."""
 
     def __init__(self, within: int, grace: int, disorder: int) -> None:
-        self.within, self.grace = within, grace
+        self.within = within
+        self.grace = grace
         self.watermark = Watermark(disorder, ports=2)
         self.entries: tuple[list[Entry], list[Entry]] = ([], [])
         self.results: list[tuple[int, int]] = []
@@ -217,7 +223,9 @@ class Rolling:
     """A result over the last `size` values of a key, for at most `keys_max` keys."""
 
     def __init__(self, size: int, keys_max: int, result: Callable[[Any], Any]) -> None:
-        self.size, self.keys_max, self.result = size, keys_max, result
+        self.size = size
+        self.keys_max = keys_max
+        self.result = result
         self.last: OrderedDict[Hashable, deque[int]] = OrderedDict()
         self.results: list[Any] = []
 

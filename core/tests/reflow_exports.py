@@ -46,7 +46,8 @@ def _operations(*operations: Any) -> dict[str, Any]:
     return {"dataOperations": [{"operations": operations}]}
 
 
-ONE, ROWS = {"a": 1}, [{"a": 1}, {"a": 3}]
+ONE = {"a": 1}
+ROWS = [{"a": 1}, {"a": 3}]
 _STATES = {
     "a": {"on": {"GO": "b", "_timeout": {"target": "b", "delay": 900}}},
     "b": {"entry": {"emit": ONE}, "type": "final"},

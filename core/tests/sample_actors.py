@@ -28,7 +28,8 @@ def double(value: int) -> int:
 class Total(Actor):
     """Emits the sum of all values."""
 
-    value, out = In(int, capacity=8), Out(int)
+    value = In(int, capacity=8)
+    out = Out(int)
 
     @dataclass
     class State:
@@ -58,7 +59,8 @@ class Fragile(Total):
 class Burst(Actor):
     """Sends as many numbers as its input says."""
 
-    value, out = In(int), Out(int)
+    value = In(int)
+    out = Out(int)
 
     def run(self, tick: Tick[None]) -> None:
         for number in range(tick[self.value]):

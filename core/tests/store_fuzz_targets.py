@@ -84,7 +84,8 @@ def keyspace_files() -> Parts:
     copy = scratch / "copy"
 
     def patched(data: bytes) -> bytes:
-        out, at = bytearray(whole), 0
+        out = bytearray(whole)
+        at = 0
         while at + _CHANGE.size < len(data):
             place, size = _CHANGE.unpack_from(data, at)
             at += _CHANGE.size

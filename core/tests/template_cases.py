@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from typing import Any
 
-MAX, MIN = 2**63 - 1, -(2**63)
+MAX = 2**63 - 1
+MIN = -(2**63)
 FLOAT = {"types": {"in": float}}
 INTS = {"types": {"a": int, "b": int}}
 BOX = {"centre": [0, 0], "size": [4, 2]}

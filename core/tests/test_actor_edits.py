@@ -63,7 +63,8 @@ def net(graph: Graph) -> Iterator[Network]:
 
 
 class Scale(Actor):
-    value, out = In(int), Out(int)
+    value = In(int)
+    out = Out(int)
 
     @dataclass
     class Config:
@@ -139,7 +140,8 @@ def test_r30_changes_of_an_edit_apply_together_or_not_at_all(graph: Graph, net: 
     net.add("it", double)
     net.add("total", Total, run="thread")
     net.connect("it.out", "total.value")
-    found, between = results(graph, net, "total.out"), Scale()
+    found = results(graph, net, "total.out")
+    between = Scale()
     feed(net, 1)
 
     def insert(last: type[Actor]) -> None:
@@ -182,7 +184,9 @@ def test_r30_waiting_events_follow_a_rename_and_are_reported_when_they_are_remov
 def test_r30_replacing_under_load_loses_and_repeats_nothing(
     graph: Graph, times: int, stored: bool, tmp_path: Path
 ) -> None:
-    chance, end, sent = random.Random(times), threading.Event(), list[int]()
+    chance = random.Random(times)
+    end = threading.Event()
+    sent = list[int]()
     runs: list[Run] = ["inline", "thread", "loop"]
     with (
         Keyspace(tmp_path / "desk.db") as store,
@@ -240,7 +244,8 @@ def test_r34_each_use_of_a_subgraph_has_its_own_state_parameters_and_initial_eve
         net.add("z", inner, config={"facter": 3})
     with pytest.raises(WiringError, match=r"did you mean x.Sum"):
         net.route("x.sum")
-    x, y = results(graph, net, "x.Sum"), results(graph, net, "y.Sum")
+    x = results(graph, net, "x.Sum")
+    y = results(graph, net, "y.Sum")
     feed(net, 1, port="x.Numbers")
     net.replace("x", inner, config={"factor": 50})
     feed(net, 1, port="x.Numbers")
@@ -260,7 +265,8 @@ def test_r09_r34_a_policy_reaches_the_actors_of_nested_subgraphs(graph: Graph, n
 
 
 def test_r33_compose_prefixes_names_and_refuses_loose_ends(graph: Graph) -> None:
-    left, right = part(graph, "left"), part(graph, "right")
+    left = part(graph, "left")
+    right = part(graph, "right")
     with pytest.raises(WiringError, match="'left'"):
         Network.compose(left, left)
     with pytest.raises(WiringError, match="no port"):
@@ -299,7 +305,8 @@ def test_r30_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net
     net.add("it", double)
     net.add("total", Total)
     net.connect("it.out", "total.value")
-    first, found = net.route("it.value"), results(graph, net, "total.out")
+    first = net.route("it.value")
+    found = results(graph, net, "total.out")
     net.start()
     with pytest.raises(OSError, match="in use"), net.edit():
         net.disconnect("it.out", "total.value")
@@ -381,7 +388,8 @@ def test_r30_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network
             graph.publish(first, 1)
 
     net.add("it", Wide)
-    first, found = net.route("it.value"), results(graph, net, "it.out")
+    first = net.route("it.value")
+    found = results(graph, net, "it.out")
     net.start()
     with pytest.raises(WiringError, match="state has changed"):
         net.replace("it", Late)
@@ -393,7 +401,8 @@ def test_r30_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network
 def test_r30_what_an_added_source_sends_waits_for_the_end_of_the_edit(
     graph: Graph, net: Network, run: Run
 ) -> None:
-    senders, stops = list[Sender[int]](), list[None]()
+    senders = list[Sender[int]]()
+    stops = list[None]()
 
     class Source(Actor):
         out = Out(int)

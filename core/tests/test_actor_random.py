@@ -70,7 +70,9 @@ def test_r05_r13_r14_random_networks_match_the_reference(
 
 def chain_run(seed: int, observed: bool) -> list[Any]:
     """Return all that can be seen of a chain of functions, which sometimes fail or look at the graph."""
-    graph, chance, seen = Graph(seed=1), random.Random(seed), list[Any]()
+    graph = Graph(seed=1)
+    chance = random.Random(seed)
+    seen = list[Any]()
     net = Network(graph, "desk")
     names = "abcd"[: 1 + seed % 4]
 

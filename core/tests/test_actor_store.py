@@ -167,7 +167,9 @@ def test_an_actor_that_is_added_later_finds_its_state_unless_it_was_removed(stor
 def test_a_large_queue_is_stored_in_parts(store: Keyspace) -> None:
     class Size(Actor):
         wait = "zip"
-        value, pulse, out = In(bytes), In(int), Out(int)
+        value = In(bytes)
+        pulse = In(int)
+        out = Out(int)
 
         def run(self, tick: Tick[None]) -> None:
             tick.done(out=len(tick[self.value]))

@@ -34,7 +34,8 @@ class Box:
 
 
 class Calls(Actor):
-    value, out = In(int), Out(Box)
+    value = In(int)
+    out = Out(Box)
 
     def __init__(self, call: Callable[[Tick[None]], None]) -> None:
         self.call = call
@@ -109,7 +110,8 @@ def test_done_checks_its_arguments_and_keeps_no_references(net: Network) -> None
         done(tick, out=box)
 
     net.add("it", Calls(call))
-    found, before = results(net.graph, net, "it.out"), sys.getrefcount(box)
+    found = results(net.graph, net, "it.out")
+    before = sys.getrefcount(box)
     feed(net, *range(20))
     assert (sys.getrefcount(box), found) == (before, [box] * 20)
 
@@ -117,7 +119,8 @@ def test_done_checks_its_arguments_and_keeps_no_references(net: Network) -> None
 def test_r14_results_of_a_process_are_settled_together_and_wait_for_no_later_tick(
     net: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sizes, commit_all = list[int](), LocalStep.commit_all
+    sizes = list[int]()
+    commit_all = LocalStep.commit_all
 
     def count(step: LocalStep, ticks: list[Tick[Any]]) -> None:
         sizes.append(len(ticks))
@@ -127,7 +130,8 @@ def test_r14_results_of_a_process_are_settled_together_and_wait_for_no_later_tic
     monkeypatch.setattr(LocalStep, "commit_all", count)
     monkeypatch.setattr(processes, "_BATCH_S", 60.0)
     net.add("it", Fragile, run="process", on_failure=Retry(backoff=0))
-    found, sent = results(net.graph, net, "it.out"), list[int]()
+    found = results(net.graph, net, "it.out")
+    sent = list[int]()
     net.start()
 
     def send(*values: int) -> bool:

@@ -28,7 +28,9 @@ FIELDS = (
 
 def network_run(seed: int, *, with_events: bool) -> list[Any]:
     """Return all that can be seen of a random network of classes, functions and templates, in order."""
-    clock, chance, seen = ManualClock(), random.Random(seed), list[Any]()
+    clock = ManualClock()
+    chance = random.Random(seed)
+    seen = list[Any]()
     graph = Graph(seed=1, clock=clock)
     net = Network(graph, "desk")
     if with_events:
@@ -45,7 +47,8 @@ def network_run(seed: int, *, with_events: bool) -> list[Any]:
         )
 
     class Moody(Actor):
-        in_, out = In(list[int], capacity=2), Out(list[int])
+        in_ = In(list[int], capacity=2)
+        out = Out(list[int])
 
         def run(self, tick: Tick[None]) -> None:
             seen.append((tick.id, tick.port, tick.ports, tick[self.in_]))
@@ -97,7 +100,8 @@ def test_r08_a_tick_that_the_actor_keeps_stays_ended_and_keeps_its_inputs(run: R
     kept: list[Tick[None]] = []
 
     class Keeper(Actor):
-        value, out = In(int), Out(int)
+        value = In(int)
+        out = Out(int)
 
         def run(self, tick: Tick[None]) -> None:
             for earlier in kept:

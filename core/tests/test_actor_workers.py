@@ -135,7 +135,8 @@ def test_r14_a_way_to_run_that_cannot_work_is_refused(net: Network, options: dic
 
 
 class AsyncBurst(Actor):
-    value, out = In(int), Out(int)
+    value = In(int)
+    out = Out(int)
 
     async def run(self, tick: Tick[None]) -> None:
         for number in range(tick[self.value]):
@@ -266,7 +267,8 @@ def test_r09_r17_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
         return value
 
     net.add("it", check, on_failure=Retry(2, backoff=1.0))
-    found, letters = results(graph, net, "it.out"), results(graph, net, "it.dead_letters")
+    found = results(graph, net, "it.out")
+    letters = results(graph, net, "it.dead_letters")
     net.start()
     first = graph.publish(net.route("it.value"), 1)
     feed(net, 2)
@@ -402,7 +404,8 @@ def test_r14_an_actor_that_no_process_can_import_is_refused(graph: Graph, net: N
 @HERE
 def test_r12_a_pool_is_ordered_bounded_and_part_of_the_tick(graph: Graph, net: Network, run: Run) -> None:
     class Votes(Actor):
-        value, out = In(str), Out(str)
+        value = In(str)
+        out = Out(str)
 
         def run(self, tick: Tick[None]) -> None:
             votes = tick.pool("votes", items_max=2)
@@ -434,7 +437,8 @@ def test_a_checkpoint_of_the_graph_has_the_state(
 
 def test_r16_generic_ports_take_ordinary_schemas_from_their_connections(net: Network) -> None:
     class Pass(Actor):
-        in_, out = In[Any](Var("T")), Out[Any](Var("T"))
+        in_ = In[Any](Var("T"))
+        out = Out[Any](Var("T"))
 
         def run(self, tick: Tick[None]) -> None:
             tick.done(out=tick["in"])
@@ -455,7 +459,8 @@ def test_r16_generic_ports_take_ordinary_schemas_from_their_connections(net: Net
 
 @HERE
 def test_r02_r18_nothing_runs_if_one_actor_cannot_start(graph: Graph, net: Network, run: Run) -> None:
-    problems, stops = [OSError("in use"), None], list[str]()
+    problems = [OSError("in use"), None]
+    stops = list[str]()
 
     class Opens(Total):
         def start(self, tick: Tick[Any]) -> None:
@@ -514,7 +519,9 @@ def test_r18_stopping_and_starting_under_load_loses_and_repeats_nothing(
     net.add("it", double, run=run)
     net.add("total", Total, run=run)
     net.connect("it.out", "total.value")
-    found, end, sent = results(graph, net, "total.out"), threading.Event(), list[int]()
+    found = results(graph, net, "total.out")
+    end = threading.Event()
+    sent = list[int]()
 
     def produce() -> None:
         while not end.wait(0.0001):
@@ -561,7 +568,8 @@ def test_an_actor_cannot_wait_for_its_own_network(net: Network, run: Run) -> Non
 
 @HERE
 def test_closing_the_graph_ends_the_workers_and_frees_everything(run: Run) -> None:
-    before, graph = set(threading.enumerate()), Graph()
+    before = set(threading.enumerate())
+    graph = Graph()
     net = Network(graph, "desk")
     net.add("it", Total, run=run)
     feed(net, 1)

@@ -29,7 +29,8 @@ def shout(text: str) -> str:
 class Pair(Actor):
     """Sends the values of its inputs, in the order of the inputs."""
 
-    left, right = In(int, capacity=4), In(int, capacity=4)
+    left = In(int, capacity=4)
+    right = In(int, capacity=4)
     out = Out(list[int])
 
     def run(self, tick: Tick[None]) -> None:
@@ -215,7 +216,8 @@ def test_a_class_or_function_that_cannot_be_an_actor_is_refused() -> None:
 
 def test_r11_settings_are_checked_when_the_actor_is_added(graph: Graph) -> None:
     class Scale(Actor):
-        value, out = In(float), Out(float)
+        value = In(float)
+        out = Out(float)
 
         @dataclass
         class Config:
@@ -309,7 +311,9 @@ def test_r04_inputs_have_the_type_of_their_port(graph: Graph) -> None:
     seen: list[Any] = []
 
     class Read(Actor):
-        raw, many, names = In(bytes), In(Schema.numpy("float64", (None,))), In(dict[str, int])
+        raw = In(bytes)
+        many = In(Schema.numpy("float64", (None,)))
+        names = In(dict[str, int])
 
         def run(self, tick: Tick[None]) -> None:
             seen.append(tick[tick.port])
@@ -329,7 +333,8 @@ def test_r04_a_tick_has_the_event_that_waited_longest_with_its_envelope(graph: G
     missing: list[str] = []
 
     class Either(Actor):
-        left, right = In(int), In(int)
+        left = In(int)
+        right = In(int)
 
         def run(self, tick: Tick[None]) -> None:
             port, other = (self.left, self.right) if tick.port == "left" else (self.right, self.left)
@@ -376,7 +381,8 @@ def test_r05_zip_takes_the_oldest_event_of_each_input_and_loses_none(graph: Grap
 def test_r05_zip_makes_producers_wait_when_an_input_is_full(graph: Graph) -> None:
     net = started(graph, Zip)
     found = results(graph, net, "it.out")
-    left, right = net.route("it.left"), net.route("it.right")
+    left = net.route("it.left")
+    right = net.route("it.right")
     for value in range(4):
         graph.try_publish(left, value)
     with pytest.raises(WouldBlock):
@@ -403,7 +409,8 @@ def test_r05_latest_has_a_tick_for_each_event_once_every_input_has_a_value(graph
 def test_r05_by_key_takes_events_with_the_same_key_and_counts_those_it_gives_up(graph: Graph) -> None:
     class Match(Actor):
         wait = by_key(field("article"))
-        order, offer = In(dict[str, Any], capacity=2), In(dict[str, Any], capacity=2)
+        order = In(dict[str, Any], capacity=2)
+        offer = In(dict[str, Any], capacity=2)
         trade = Out(list[int])
 
         def run(self, tick: Tick[None]) -> None:
@@ -425,7 +432,8 @@ def test_r05_waiting_matches_a_simple_reference(seed: int) -> None:
     chance = random.Random(seed)
     events = [(chance.choice(("left", "right")), value) for value in range(200)]
     waiting: dict[str, list[int]] = defaultdict(list)
-    zipped, latest = [], []
+    zipped = []
+    latest = []
     for port, value in events:
         waiting[port].append(value)
         if waiting["left"] and waiting["right"]:
@@ -447,7 +455,8 @@ def test_r05_waiting_matches_a_simple_reference(seed: int) -> None:
 def test_r06_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph) -> None:
     class Count(Actor):
         value = In(int)
-        each, last = Out(int), Out(int, collapse=True)
+        each = Out(int)
+        last = Out(int, collapse=True)
 
         def run(self, tick: Tick[None]) -> None:
             for number in range(tick[self.value]):
@@ -470,7 +479,8 @@ def test_r06_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph)
 
 def test_r08_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> None:
     net = started(graph, Sum)
-    found, steps = results(graph, net, "it.out"), results(graph, net, "it.steps")
+    found = results(graph, net, "it.out")
+    steps = results(graph, net, "it.steps")
     for value in (1, -1, -2, -3, -4, -5, 10):
         net.publish("it.value", value)
     assert found == [1, 11]
@@ -503,7 +513,8 @@ def test_r08_the_first_result_of_a_tick_stands(graph: Graph) -> None:
     ticks: list[Tick[None]] = []
 
     class Twice(Actor):
-        value, out = In(int), Out(int)
+        value = In(int)
+        out = Out(int)
 
         def run(self, tick: Tick[None]) -> None:
             ticks.append(tick)
@@ -530,7 +541,8 @@ def test_r10_an_output_of_another_actor_is_an_error_inside_the_tick(graph: Graph
     errors: list[str] = []
 
     class Wrong(Actor):
-        value, out = In(int), Out(int)
+        value = In(int)
+        out = Out(int)
 
         def run(self, tick: Tick[None]) -> None:
             try:
@@ -599,7 +611,8 @@ def test_a_restart_continues_with_the_state_and_the_events_that_wait(graph: Grap
     net = Network(graph, "desk")
     net.add("sum", Sum)
     net.add("pair", Zip)
-    sums, pairs = results(graph, net, "sum.out"), results(graph, net, "pair.out")
+    sums = results(graph, net, "sum.out")
+    pairs = results(graph, net, "pair.out")
     for round_ in range(3):
         net.start()
         net.publish("sum.value", 1)

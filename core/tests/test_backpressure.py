@@ -266,7 +266,8 @@ def test_every_queue_takes_the_same_names(rule: Overflow) -> None:
 @pytest.mark.parametrize("chatty", [False, True])
 def test_tasks_that_wait_for_each_other_are_told(chatty: bool) -> None:
     async def main() -> list[Deadlock]:
-        graph, told = Graph(), list[Deadlock]()
+        graph = Graph()
+        told = list[Deadlock]()
         streams = [graph.stream(r, capacity=4, overflow="block") for r in (IN, OUT)]
 
         async def work(side: int) -> None:
@@ -320,7 +321,8 @@ def test_async_observers_that_wait_for_each_other_are_told() -> None:
 
 def test_a_task_whose_reader_only_works_is_not_called_stuck() -> None:
     async def main() -> list[float]:
-        graph, seen = Graph(), list[float]()
+        graph = Graph()
+        seen = list[float]()
         stream = graph.stream(IN, capacity=1, overflow="block")
         go_on = asyncio.Event()
 

@@ -20,7 +20,8 @@ CHUNK = bytes(65_536)
 
 
 class Writer(Actor):
-    go, out = In(int), Out(ByteStream)
+    go = In(int)
+    out = Out(ByteStream)
 
     def __init__(self, write: Callable[[Tick[Any]], object]) -> None:
         self.write = write
@@ -103,7 +104,8 @@ def test_r40_a_stream_arrives_whole_with_its_id_as_key(
 
 def test_r40_a_full_stream_is_bounded_and_its_writer_has_a_deadline(net: Network) -> None:
     """In reflow, a full buffer freezes the process."""
-    full, written = threading.Event(), []
+    full = threading.Event()
+    written = []
 
     def write(tick: Tick[Any]) -> None:
         with tick.open("out", timeout=0.2) as out:
@@ -185,7 +187,8 @@ def test_r41_interleaved_streams_do_not_block_each_other(
 
 def test_r41_coroutines_functions_and_templates_share_streams(net: Network) -> None:
     class Upper(Actor):
-        in_, out = In(ByteStream), Out(ByteStream)
+        in_ = In(ByteStream)
+        out = Out(ByteStream)
 
         async def run(self, tick: Tick[Any]) -> None:
             async with tick.open(self.out) as out:

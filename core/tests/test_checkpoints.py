@@ -94,7 +94,9 @@ STATELESS = {"filter", "key", "map", "mark", "repair"}
 
 def run(plan: Callable[[Graph], Any], every: int | None) -> list[Any]:
     """All results of 90 steps; after each `every` of them the process ends, and another one goes on."""
-    clock, results, requests = ManualClock(10**18), list[Any](), list[str]()
+    clock = ManualClock(10**18)
+    results = list[Any]()
+    requests = list[str]()
 
     def note(event: Event[int]) -> None:
         results.append(event.value)

@@ -136,8 +136,10 @@ def test_values_without_columns_are_refused_when_they_are_asked_for(r: Any) -> N
 
 
 def test_values_that_did_not_come_or_do_not_fit_are_errors_and_never_numbers() -> None:
-    far, graph = Graph(name="far"), Graph()
-    tap, inlet = far.links.tap(TRUTHS), graph.links.inlet(TRUTHS)
+    far = Graph(name="far")
+    graph = Graph()
+    tap = far.links.tap(TRUTHS)
+    inlet = graph.links.inlet(TRUTHS)
     stream = graph.stream(TRUTHS)
     far.publish_many(TRUTHS, [True, False])
     batch = tap.drain()

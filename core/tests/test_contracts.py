@@ -97,7 +97,8 @@ def test_m11_a_newer_reader_takes_over_what_is_retained() -> None:
 
 
 def test_m2_a_reader_never_receives_another_schemas_bytes() -> None:
-    old, new = at(V1), at(V2)
+    old = at(V1)
+    new = at(V2)
     graph = Graph()
     seen: list[Any] = []
     with graph.observe(old, lambda event: seen.append(event.value)):

@@ -15,7 +15,8 @@ ROUTES = [route("order", "test", f"r{place}", schema=Schema.int()) for place in 
 
 def reaches(edges: set[tuple[int, int]], begin: int, end: int) -> bool:
     """Whether `edges` lead from one route to another."""
-    seen, waiting = {begin}, [begin]
+    seen = {begin}
+    waiting = [begin]
     while waiting:
         at = waiting.pop()
         for source, sink in edges:
@@ -27,7 +28,8 @@ def reaches(edges: set[tuple[int, int]], begin: int, end: int) -> bool:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_a_cycle_is_refused_whatever_was_installed_and_removed_before(seed: int) -> None:
-    random, graph = Random(seed), Graph()
+    random = Random(seed)
+    graph = Graph()
     installed: dict[tuple[int, int], Edge] = {}
     for _ in range(60):
         source, sink = random.sample(range(len(ROUTES)), 2)
@@ -52,7 +54,8 @@ def test_a_cycle_is_refused_whatever_was_installed_and_removed_before(seed: int)
 
 @pytest.mark.parametrize("seed", range(60))
 def test_a_join_sees_the_whole_of_a_change_in_whatever_order_the_graph_was_installed(seed: int) -> None:
-    random, graph = Random(seed), Graph()
+    random = Random(seed)
+    graph = Graph()
     seen: list[tuple[int, int]] = []
     length = random.randint(1, 8)
 

@@ -118,7 +118,8 @@ def test_s2_numbers_go_on_over_routes_and_threads() -> None:
     graph.pipe(IN).map(value + 1).into(OUT)
     graph.pipe(OTHER).map(mean(3)).into(MID)
     graph.join_latest(OUT, MID, combine=value[0] + value[1]).into(ASIDE)
-    begin, each = threading.Barrier(3), 2_000
+    begin = threading.Barrier(3)
+    each = 2_000
     numbers: dict[str, list[int]] = {}
 
     def publish(name: str, r: Any) -> None:
@@ -217,7 +218,8 @@ def test_s4_a_function_that_raises_fails_at_once_and_costs_its_event_alone() -> 
 
 def test_s3_another_thread_that_publishes_while_a_function_runs_waits_for_its_turn() -> None:
     graph = Graph()
-    inside, go_on = threading.Event(), threading.Event()
+    inside = threading.Event()
+    go_on = threading.Event()
 
     def slow(x: float) -> float:
         if x == 2:

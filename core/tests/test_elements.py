@@ -75,7 +75,8 @@ def test_m30_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next
     overflow: str, passed: list[int], reason: str, taint: str
 ) -> None:
     graph = Graph()
-    seen, rejected = collect(graph), collect(graph, TICK)
+    seen = collect(graph)
+    rejected = collect(graph, TICK)
     operator = graph.capacitor(SOURCE, SINK, capacity=2, demand=DEMAND, overflow=overflow, rejected=TICK)
     graph.publish_many(SOURCE, [1, 2, 3, 4])
     graph.publish(DEMAND, True)
@@ -92,7 +93,8 @@ def test_m30_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next
 
 def test_m30_it_is_seen_keeps_epoch_and_parent_tells_upstream_and_can_be_removed() -> None:
     graph = Graph()
-    seen, room = collect(graph), collect(graph, ROOM)
+    seen = collect(graph)
+    room = collect(graph, ROOM)
     with graph.capacitor(SOURCE, SINK, capacity=3, demand=DEMAND, upstream=ROOM) as operator:
         source = graph.publish(SOURCE, 7)
         (info,) = graph.operators()
@@ -137,7 +139,8 @@ def test_m30_it_does_what_a_list_and_a_number_do(steps: list[int | None], capaci
     seen = collect(graph)
     operator = graph.capacitor(SOURCE, SINK, capacity=capacity, demand=DEMAND, overflow="drop_oldest")
     held: list[int] = []
-    credit, passed = 0, []
+    credit = 0
+    passed = []
     for step in steps:
         if step is None:
             graph.publish(DEMAND, True)

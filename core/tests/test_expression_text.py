@@ -175,7 +175,8 @@ def test_rounding_is_that_of_python_and_of_decimal(number: float, digits: int) -
 
 
 def test_a_constant_int_stays_an_int_in_a_batch() -> None:
-    floats, seen = route("expr", "text", "floats", schema=Schema.float()), list[Any]()
+    floats = route("expr", "text", "floats", schema=Schema.float())
+    seen = list[Any]()
     with Graph() as graph:
         for text in ("7", "floor(value)"):
             graph.pipe(floats).map(expression(text)).observe(seen.append)

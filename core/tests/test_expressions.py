@@ -200,7 +200,8 @@ def power(a: Any, b: Any) -> Any:
 
 
 def check(name: str, a: Any, b: Any) -> None:
-    op, source = OPERATIONS[name], ROUTES[type(a)]
+    op = OPERATIONS[name]
+    source = ROUTES[type(a)]
     for expr, wanted in ((op(value, b), lambda: op(a, b)), (op(b, value), lambda: op(b, a))):
         if not isinstance(expr, Expr):
             continue
@@ -342,7 +343,8 @@ def test_a_rolling_result_has_its_window_as_parents_and_keeps_a_taint_while_it_h
 def test_the_least_int_has_no_counterpart_and_says_so() -> None:
     least_int = -(1 << 63)
     for build in (abs, operator.neg, lambda v: 0 - v, lambda v: v * -1, lambda v: v // -1):
-        graph, seen = Graph(), list[Any]()
+        graph = Graph()
+        seen = list[Any]()
         graph.pipe(INTS).map(build(value)).observe(seen.append)
         graph.publish(INTS, least_int)
         graph.publish_many(INTS, [least_int, least_int + 1])

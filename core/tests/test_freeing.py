@@ -221,7 +221,8 @@ def test_what_operators_keep_is_shown_to_the_collector(build: Callable[[Graph, A
 
 
 def test_what_operators_keep_stays_while_the_graph_is_used() -> None:
-    graph, seen = Graph(), list[tuple[list[float], ...]]()
+    graph = Graph()
+    seen = list[tuple[list[float], ...]]()
     graph.pipe(READING).map(lambda value: [value]).window(100).observe(seen.append)
     for value in range(3000):
         graph.publish(READING, float(value))

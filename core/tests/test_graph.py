@@ -263,7 +263,8 @@ def test_concurrent_publishers_keep_one_order_for_all_readers() -> None:
 
 
 def test_a_batch_enters_another_graph_with_its_numbers_and_gaps_are_losses() -> None:
-    edge, hub = Graph(name="edge"), Graph(name="hub")
+    edge = Graph(name="edge")
+    hub = Graph(name="hub")
     tap = edge.links.tap(TEMPERATURE)
     inlet = hub.links.inlet(TEMPERATURE)
     batches = []
@@ -275,7 +276,9 @@ def test_a_batch_enters_another_graph_with_its_numbers_and_gaps_are_losses() -> 
         inlet.push(batch.meta, batch.payload, producer=batch.producer, incarnation=batch.incarnation)
     assert inlet.expect(edge.producer, edge.incarnation, 4) == 1
     (one,) = inlet.producers()
-    producer, counters, last = one.producer, one.counters, one.last
+    producer = one.producer
+    counters = one.counters
+    last = one.last
     assert (producer, last) == (edge.producer, 4)
     assert (counters.offered, counters.delivered, counters.dropped) == (4, 2, {"link_loss": 2})
     assert counters.replayed == 1
@@ -285,7 +288,8 @@ def test_a_batch_enters_another_graph_with_its_numbers_and_gaps_are_losses() -> 
 
 
 def test_bytes_that_are_no_batch_change_nothing() -> None:
-    edge, hub = Graph(name="edge"), Graph(name="hub")
+    edge = Graph(name="edge")
+    hub = Graph(name="hub")
     tap = edge.links.tap(TEMPERATURE)
     edge.publish(TEMPERATURE, 1.0, correlation="c")
     batch = tap.drain()
@@ -321,12 +325,11 @@ def test_escaped_text_is_injective() -> None:
 
 
 def test_a_tap_of_its_own_events_leaves_out_what_came_from_elsewhere() -> None:
-    far, near = Graph(name="far"), Graph(name="near")
-    sent, own, whole = (
-        far.links.tap(TEMPERATURE),
-        near.links.tap(TEMPERATURE, own=True),
-        near.links.tap(TEMPERATURE),
-    )
+    far = Graph(name="far")
+    near = Graph(name="near")
+    sent = far.links.tap(TEMPERATURE)
+    own = near.links.tap(TEMPERATURE, own=True)
+    whole = near.links.tap(TEMPERATURE)
     inlet = near.links.inlet(TEMPERATURE)
     far.publish(TEMPERATURE, 1.0)
     batch = sent.drain()

@@ -46,7 +46,8 @@ def test_s6_a_batch_waits_for_the_credit_of_a_reader_that_holds_producers_up() -
     counters = stream.counters
     assert (counters.offered, counters.delivered, counters.dropped, counters.unexplained) == (9, 9, {}, 0)
     (one,) = inlet.producers()
-    told, last = one.counters, one.last
+    told = one.counters
+    last = one.last
     assert (told.delivered, last) == (9, 9)
 
 

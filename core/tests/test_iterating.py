@@ -180,7 +180,8 @@ def test_a_consumer_takes_what_came_between_its_look_and_its_wait() -> None:
 def test_a_consumer_wakes_when_the_entry_before_its_own_is_given_up() -> None:
     descriptor = MailboxDescriptor(delivery_mode="mpmc_unique", ordering_policy="keyed_fifo")
     box = Graph().mailbox("work", descriptor, schema=READING.schema)
-    first, second = box.consumer(), box.consumer()
+    first = box.consumer()
+    second = box.consumer()
     for value in (1.0, 2.0):
         box.publish(value, key="a")
     held = first.receive_nowait()

@@ -145,7 +145,8 @@ def test_m36_a_place_that_cannot_be_trusted_costs_duplicates_and_nothing_else(
 @pytest.mark.parametrize("reader", ["stream", "observer"])
 def test_s14_a_reader_that_rejects_tells_the_producer_and_takes_no_number(reader: str) -> None:
     graph = Graph()
-    gate, inside = threading.Event(), threading.Event()
+    gate = threading.Event()
+    inside = threading.Event()
     if reader == "stream":
         held: Any = graph.stream(A, capacity=2, overflow="reject")
     else:

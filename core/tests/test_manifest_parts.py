@@ -156,7 +156,8 @@ def test_m100_a_plan_that_fails_puts_mailboxes_and_loops_back() -> None:
 
 
 def test_m100_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
-    old, new = wired().manifest(), wired().manifest()
+    old = wired().manifest()
+    new = wired().manifest()
     other = Graph.load(new, functions=FUNCTIONS)
     other.flow.remove_mailbox("jobs")
     box = other.mailbox("jobs", MailboxDescriptor(capacity=9), schema=Schema.int(), poison=LOST)
@@ -201,7 +202,8 @@ def test_m100_topology_and_diagrams_show_mailboxes_and_loops() -> None:
         ("loop:tank", f"route:{VALVE.text}"),
     }
     assert any(target == "mailbox:jobs" for _, target in links)
-    mermaid, svg = graph.diagram(), graph.diagram("svg")
+    mermaid = graph.diagram()
+    svg = graph.diagram("svg")
     for text in (mermaid, svg):
         assert text.count("mailbox: jobs") >= 1
         assert text.count("control loop: tank") >= 1

@@ -28,7 +28,8 @@ class Order:
 
 
 class Price(Actor):
-    order, out = In(Order), Out(float)
+    order = In(Order)
+    out = Out(float)
 
     @dataclass
     class Config:
@@ -45,7 +46,8 @@ class Price(Actor):
 def desk() -> Network:
     """Return a network with everything that a file can contain."""
     graph = Graph()
-    inner, net = Network(graph, "scale"), Network(graph, "desk")
+    inner = Network(graph, "scale")
+    net = Network(graph, "desk")
     inner.add("times", template("multiply", b=1.0))
     inner.expose("In", "times.a")
     inner.expose("Out", "times.out")
@@ -78,7 +80,8 @@ def desk() -> Network:
 
 @pytest.mark.parametrize("suffix", ["toml", "json"])
 def test_r31_a_network_survives_a_round_trip(tmp_path: Path, suffix: str) -> None:
-    first, second = tmp_path / f"first.{suffix}", tmp_path / f"second.{suffix}"
+    first = tmp_path / f"first.{suffix}"
+    second = tmp_path / f"second.{suffix}"
     desk().save(first)
     loaded = Network.load(first, actors={"Price": Price})
     assert loaded.describe() == desk().describe()

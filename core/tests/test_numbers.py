@@ -170,7 +170,8 @@ def test_ints_among_floats_stay_exact(what: str, size: int, items: list[Any]) ->
 
 @pytest.mark.parametrize("kind", [max_, min_, first, last, sum_])
 def test_ints_beyond_53_bits_reach_an_int_route(kind: Any) -> None:
-    graph, sink = Graph(), route("num", "test", "result", schema=Schema.int())
+    graph = Graph()
+    sink = route("num", "test", "result", schema=Schema.int())
     graph.pipe(INTS).map(kind(2)).into(sink)
     graph.publish(INTS, TODAY)
     latest = graph.latest(sink)
@@ -213,14 +214,16 @@ def test_sums_and_deviations_of_ten_million_values_are_exact_to_a_billionth() ->
     many = 10_000_000
     steps = np.random.default_rng(7).integers(-(2**18), 2**18, many)
     values = 1e9 + steps / 1024
-    total, squares = int(steps.sum()), int((steps * steps).sum())
+    total = int(steps.sum())
+    squares = int((steps * steps).sum())
     wanted: dict[str, Any] = {
         "sum": Fraction(total, 1024) + many * 10**9,
         "mean": Fraction(total, 1024 * many) + 10**9,
         "std": math.sqrt(Fraction(squares, many) - Fraction(total, many) ** 2) / 1024,
     }
     for size in (None, many // 3):
-        graph, sinks = Graph(), {}
+        graph = Graph()
+        sinks = {}
         for what in wanted:
             sinks[what] = route("num", "test", f"{what} of many", schema=Schema.float())
             made: Aggregate = KINDS[what](size)
@@ -229,7 +232,8 @@ def test_sums_and_deviations_of_ten_million_values_are_exact_to_a_billionth() ->
             graph.publish_many(FLOATS, values[begin : begin + 1_000_000])
         if size is not None:
             part = steps[-size:]
-            total, squares = int(part.sum()), int((part * part).sum())
+            total = int(part.sum())
+            squares = int((part * part).sum())
             wanted["sum"] = Fraction(total, 1024) + size * 10**9
             wanted["mean"] = Fraction(total, 1024 * size) + 10**9
             wanted["std"] = math.sqrt(Fraction(squares, size) - Fraction(total, size) ** 2) / 1024
@@ -245,7 +249,8 @@ def test_no_sum_or_square_on_the_way_leaves_the_range_of_floats(unit: float, siz
     for signs in ([1, 1, 1], [1, -1, 1], [1, 1, -1], [1, 0, -1], [0, 1, 1], [-1, -1, 1]):
         numbers = [sign * unit for sign in signs]
         for kind, reference in ((mean, statistics.mean), (std, statistics.pstdev)):
-            graph, seen = Graph(), list[float]()
+            graph = Graph()
+            seen = list[float]()
             graph.pipe(FLOATS).map(kind(size)).observe(seen.append)
             graph.window(FLOATS, 3, full_only=True, aggregate=kind()).observe(seen.append)
             for number in numbers:
@@ -260,7 +265,8 @@ def test_no_sum_or_square_on_the_way_leaves_the_range_of_floats(unit: float, siz
 
 
 def test_an_average_between_numbers_far_apart_is_between_them() -> None:
-    graph, seen = Graph(), list[float]()
+    graph = Graph()
+    seen = list[float]()
     graph.pipe(FLOATS).map(ema(0.5)).observe(seen.append)
     graph.publish_many(FLOATS, [1.5e308, -1.5e308, -1.5e308])
     assert seen == pytest.approx([1.5e308, 0.0, -0.75e308])
@@ -273,7 +279,8 @@ def test_running_aggregates_hold_a_bounded_number_of_keys() -> None:
         lambda pipe: pipe.reduce(sum_(), trigger=ROWS, keys_max=2),
     )
     for build in builds:
-        graph, seen = Graph(), list[Event[float]]()
+        graph = Graph()
+        seen = list[Event[float]]()
         graph.observe(OUT, seen.append)
         operator = build(graph.pipe(FLOATS)).into(OUT)
         for number, name in enumerate("abacba"):

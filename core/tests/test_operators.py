@@ -75,7 +75,8 @@ def test_taints_and_parents_go_through_several_operators() -> None:
     graph.pipe(A).distinct().into(B)
     graph.pipe(B).map(lambda value: value + 1).distinct().into(C)
     source = graph.publish(A, 1.0, taints=[Taint.TIME_REPAIRED], key="k", correlation="job")
-    middle, last = graph.latest(B), graph.latest(C)
+    middle = graph.latest(B)
+    last = graph.latest(C)
     assert middle is not None
     assert last is not None
     assert last.parents == [middle.id]

@@ -331,7 +331,8 @@ def test_a_gap_holds_what_follows_it_as_long_as_it_was_told_and_no_other_produce
 
 def test_what_waits_in_great_numbers_is_not_looked_through_for_each_event() -> None:
     # Quadratic work would take minutes.
-    count, out = 60_000, list[int]()
+    count = 60_000
+    out = list[int]()
     graph, clock = timed()
     operator = graph.shapes.quorum([IN, AUX], OUT, threshold=2, timeout=9.0, by="key")
     graph.pipe(OUT).observe(out.append)

@@ -27,10 +27,12 @@ def file(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, len(DATA)])
 def test_every_range_equals_that_of_the_file(file: Path, size: int) -> None:
     file.write_bytes(DATA[:size])
-    graph, chance = Graph(), random.Random(size)
+    graph = Graph()
+    chance = random.Random(size)
     with graph.payloads.reader(graph.payloads.publish_file(SCANS, file)) as reader:
         for _ in range(30):
-            start, length = chance.randrange(size + 2), chance.randrange(size + 2)
+            start = chance.randrange(size + 2)
+            length = chance.randrange(size + 2)
             reader.seek(start)
             assert reader.read(length) == DATA[:size][start : start + length]
     assert graph.payloads.demand()[0].fetched_bytes <= size
@@ -47,7 +49,8 @@ def test_a_library_reads_only_the_part_that_it_needs(file: Path) -> None:
 
 
 def test_save_continues_after_an_error_and_replaces_damaged_chunks(file: Path) -> None:
-    graph, copy = Graph(), file.with_name("copy")
+    graph = Graph()
+    copy = file.with_name("copy")
     graph.payloads.configure(SCANS, PayloadPolicy(max_bytes=0, opens=1))
     reader = graph.payloads.reader(graph.payloads.publish_file(SCANS, file))
     file.write_bytes(DATA[:-1])
@@ -65,7 +68,8 @@ def test_save_continues_after_an_error_and_replaces_damaged_chunks(file: Path) -
 
 def test_a_stored_file_outlives_the_file_and_the_graph_until_it_is_evicted(file: Path) -> None:
     with Keyspace(file.with_name("store")) as store:
-        first, second = Graph(name="rover"), Graph(name="rover")
+        first = Graph(name="rover")
+        second = Graph(name="rover")
         for graph, r in ((first, SCANS), (second, SCANS), (second, OTHER)):
             graph.payloads.configure(r, PayloadPolicy("separate_store", store=store))
         event = first.payloads.publish_file(SCANS, file)

@@ -97,7 +97,8 @@ def test_m90_an_eager_payload_opens_as_well() -> None:
 
 def test_m90_opens_at_the_same_time_share_one_fetch() -> None:
     graph = Graph()
-    begun, go = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go = threading.Event()
     reads: list[int] = []
 
     def slow() -> bytes:
@@ -151,13 +152,15 @@ def test_m91_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
             (PayloadPolicy("external_store"), 3),
             (PayloadPolicy("separate_store", store=store), 1),
         ):
-            graph, disk = Graph(), Disk()
+            graph = Graph()
+            disk = Disk()
             graph.payloads.configure(CLOUD, policy)
             graph.flow.retain(CLOUD, history=0)
             event = graph.payloads.publish(CLOUD, LazyPayloadSource(disk))
             assert [graph.payloads.open(event).value for _ in range(3)] == ["points"] * 3
             assert disk.reads == reads, policy.retention
-    graph, disk = Graph(), Disk()
+    graph = Graph()
+    disk = Disk()
     graph.payloads.configure(CLOUD, PayloadPolicy("non_replayable"))
     event = graph.payloads.publish(CLOUD, LazyPayloadSource(disk))
     assert graph.payloads.open(event).value == "points"
@@ -174,7 +177,8 @@ def test_m91_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
 
 
 def test_m91_bytes_that_are_not_those_that_were_published_are_refused() -> None:
-    graph, disk = Graph(), Disk()
+    graph = Graph()
+    disk = Disk()
     graph.payloads.configure(CLOUD, PayloadPolicy("external_store"))
     event = graph.payloads.publish(CLOUD, LazyPayloadSource(disk))
     graph.payloads.open(event)
@@ -208,7 +212,8 @@ def test_m91_a_source_that_fails_is_told_to_everybody_and_tried_again() -> None:
 async def test_m91_open_credit_is_apart_from_metadata_and_bounded() -> None:
     graph = Graph()
     graph.payloads.configure(CLOUD, PayloadPolicy(opens=1, open_bytes=100))
-    begun, go = threading.Event(), threading.Event()
+    begun = threading.Event()
+    go = threading.Event()
 
     def slow() -> bytes:
         begun.set()

@@ -27,7 +27,8 @@ def test_s2_a_plain_batch_enters_as_it_does_event_by_event(
     kind: tuple[Schema[Any], Callable[[int], Any]], way: str
 ) -> None:
     schema, make = kind
-    into, on = route("far", "test", "in", schema=schema), route("far", "test", "on", schema=schema)
+    into = route("far", "test", "in", schema=schema)
+    on = route("far", "test", "on", schema=schema)
     edge = Graph(name="edge", clock=LogClock(), seed=4)
     tap = edge.links.tap(into, capacity=10_000)
     edge.publish_many(into, [make(i) for i in range(120)], times=[1000 - 7 * (i % 5) for i in range(120)])
@@ -79,7 +80,8 @@ def test_s2_a_plain_batch_enters_as_it_does_event_by_event(
 
 def test_documents_that_are_published_at_once_go_on_over_a_connection() -> None:
     document = Schema.of(dict[str, int], name="document")
-    into, on = route("far", "test", "in", schema=document), route("far", "test", "on", schema=document)
+    into = route("far", "test", "in", schema=document)
+    on = route("far", "test", "on", schema=document)
     graph = Graph()
     graph.flow.retain(on, history=10)
     graph.connect(into, on)
@@ -89,8 +91,10 @@ def test_documents_that_are_published_at_once_go_on_over_a_connection() -> None:
 
 def test_what_is_kept_of_a_batch_does_not_hold_the_rest_of_it() -> None:
     into = route("far", "test", "large", schema=Schema.bytes("anything"))
-    edge, hub = Graph(name="edge"), Graph(name="hub")
-    tap, inlet = edge.links.tap(into, capacity=10_000), hub.links.inlet(into)
+    edge = Graph(name="edge")
+    hub = Graph(name="hub")
+    tap = edge.links.tap(into, capacity=10_000)
+    inlet = hub.links.inlet(into)
     hub.flow.retain(into, history=1)
     kept = []
     before = _resident_bytes()

@@ -109,7 +109,8 @@ def test_hs8_a_trace_of_ten_thousand_parents_is_bounded() -> None:
     graph.publish_many(TEMPERATURE, [float(i) for i in range(12_000)])
     parents = [event.id for event in graph.replay(TEMPERATURE).events]
     child = graph.publish(DOUBLED, 0.0, parents=parents)
-    after, seen = "", 0
+    after = ""
+    seen = 0
     while True:
         answer = graph.query(Trace(child.id), limit=1000, after=after)
         seen += len(answer.rows)
@@ -145,7 +146,8 @@ def test_hs8_a_cycle_of_parents_is_told_once_each(length: int) -> None:
 
 def test_hs8_parents_of_another_trace_give_their_event_a_trace_of_its_own() -> None:
     graph = Graph()
-    first, second = graph.publish(TEMPERATURE, 1.0), graph.publish(TEMPERATURE, 2.0)
+    first = graph.publish(TEMPERATURE, 1.0)
+    second = graph.publish(TEMPERATURE, 2.0)
     foreign = event_id(b"producer", b"incarnat", TEMPERATURE.tag, 1)
     assert graph.publish(DOUBLED, 0.0, parents=[first]).trace == first.trace
     for parents in ([first.id, second.id], [foreign]):
@@ -203,7 +205,8 @@ def test_pages_follow_each_other_without_gap_or_repetition(limit: int) -> None:
     for number in range(20):
         graph.flow.declare(route("o", "f", f"s{number:02d}", schema=Schema.float()))
     found: list[str] = []
-    after, pages = "", 0
+    after = ""
+    pages = 0
     while True:
         answer = graph.query("catalog", limit=limit, after=after)
         found += [row.route for row in rows(answer, "RouteRow")]

@@ -11,16 +11,15 @@ from meshfold.core import FlowPolicy, Graph, ManualClock, Schema, event_document
 
 def observed(seed: int, overflow: str, *, batched: bool) -> list[object]:
     """Publish and read at random, here and behind an inlet. Return everything that readers can see."""
-    chance, seen = random.Random(seed), list[object]()
+    chance = random.Random(seed)
+    seen = list[object]()
     schema: Schema[Any] = Schema.bytes() if seed % 2 else Schema.float()
     r = route("kiln", "test", "values", schema=schema)
     with Graph(seed=1, clock=ManualClock()) as graph, Graph(seed=2, clock=ManualClock()) as remote:
         graph.publish(r, b"old" if seed % 2 else 0.5)
         streams = [one.stream(r, capacity=12, overflow=overflow) for one in (graph, remote)]
-        tap, inlet = (
-            graph.links.tap(r, capacity=12, flow=FlowPolicy(overflow=overflow)),
-            remote.links.inlet(r),
-        )
+        tap = graph.links.tap(r, capacity=12, flow=FlowPolicy(overflow=overflow))
+        inlet = remote.links.inlet(r)
         if not batched:
             # A direct observer needs an object for each event.
             for one in (graph, remote):

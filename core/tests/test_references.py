@@ -18,7 +18,8 @@ from meshfold.core import Event, Graph, ManualClock, Operator, Schema, count, ma
 from references import Entry, IntervalJoin, Latest, Lookup, Rolling, Sessions, Windows
 
 #: Cases of each kind; they are run in parts, so that they can be spread over processes.
-CASES, PARTS = 500, 5
+CASES = 500
+PARTS = 5
 SIDES = tuple(route("ref", "test", name, schema=Schema.int()) for name in ("left", "right"))
 LATE = tuple(route("ref", "late", name, schema=Schema.int()) for name in ("left", "right"))
 LEFT = SIDES[0]
@@ -38,7 +39,8 @@ class Reader:
     """A graph with one operator and two producers elsewhere; each of them may start again at any time."""
 
     def __init__(self, random: Random, build: Build) -> None:
-        self._random, self._build = random, build
+        self._random = random
+        self._build = build
         self._clock = ManualClock(10**18)
         self.results: list[Any] = []
         self.late: list[int] = []
@@ -69,7 +71,8 @@ class Reader:
 
     def publish(self, source: str, side: int, rows: list[Row]) -> list[Entry]:
         """Publish values at their source, all at once."""
-        r, (times, keys, values) = SIDES[side], zip(*rows, strict=True)
+        r = SIDES[side]
+        (times, keys, values) = zip(*rows, strict=True)
         given = None if None in keys else list(keys)
         if source == "own":
             self._graph.publish_many(r, list(values), times=times, keys=given)
@@ -79,7 +82,9 @@ class Reader:
                 producer.publish_many(r, list(values), times=times, keys=given)
                 batch = tap.drain()
             assert batch is not None
-            meta, payload, life = bytes(batch.meta), bytes(batch.payload), batch.incarnation
+            meta = bytes(batch.meta)
+            payload = bytes(batch.payload)
+            life = batch.incarnation
             self._graph.links.inlet(r).push(meta, payload, producer=batch.producer, incarnation=life)
         return [Entry(source, self._lives[source], *row) for row in rows]
 
@@ -91,10 +96,13 @@ def play(random: Random, reader: Reader, take: Take, sides: int = 1, told: Told 
     """
     sources = random.choice([["own"], ["a"], ["own", "a"], ["a", "b"]])
     keys: list[str | None] = random.choice(KEYS)
-    spread, now = random.choice([0, 3, 15, 40]), random.choice([0, -50, 10**18])
-    behind, value = dict.fromkeys(sources, 0), 0
+    spread = random.choice([0, 3, 15, 40])
+    now = random.choice([0, -50, 10**18])
+    behind = dict.fromkeys(sources, 0)
+    value = 0
     for _ in range(30):
-        happens, source = random.random(), random.choice(sources)
+        happens = random.random()
+        source = random.choice(sources)
         if happens < 0.05:
             reader.restart("own")
         elif happens < 0.1:
@@ -155,7 +163,8 @@ CONTENTS: list[tuple[Any, Callable[[list[int]], Any], Schema[Any]]] = [
 
 
 def windows(random: Random) -> None:
-    width, slide = random.randint(1, 20), random.randint(1, 20)
+    width = random.randint(1, 20)
+    slide = random.randint(1, 20)
     compare(random, {"width": width, "slide": slide}, partial(Windows, width, slide))
 
 
@@ -165,7 +174,8 @@ def sessions(random: Random) -> None:
 
 
 def compare(random: Random, extent: dict[str, int], make: Callable[..., Windows | Sessions]) -> None:
-    grace, disorder = random.choice([0, 0, 5, 40]), random.choice([None, 0, 0, 3, 10])
+    grace = random.choice([0, 0, 5, 40])
+    disorder = random.choice([None, 0, 0, 3, 10])
     aggregate, result, schema = random.choice(CONTENTS)
     options: dict[str, Any] = {"grace": grace, "aggregate": aggregate, "late": LATE[0], **extent}
     options |= {"watermark": MARKS} if disorder is None else {"disorder": disorder}
@@ -184,7 +194,9 @@ def compare(random: Random, extent: dict[str, int], make: Callable[..., Windows 
 def joins(random: Random) -> None:
     kind = random.choice(["interval", "interval", "latest", "lookup"])
     if kind == "interval":
-        within, grace, disorder = random.randint(0, 10), random.choice([0, 5]), random.choice([0, 3])
+        within = random.randint(0, 10)
+        grace = random.choice([0, 5])
+        disorder = random.choice([0, 3])
         options: dict[str, Any] = {"grace": grace, "disorder": disorder, "late": LATE, "unsafe_cross": False}
         keyed = {"partition_by": None}
         build = observed(lambda graph: graph.interval_join(*SIDES, within, **options, **keyed))
@@ -219,10 +231,12 @@ AGGREGATES: list[tuple[Any, Callable[[Any], Any]]] = [
 
 
 def rolling(random: Random) -> None:
-    size, keys_max = random.randint(1, 8), random.choice([2, 3, 100])
+    size = random.randint(1, 8)
+    keys_max = random.choice([2, 3, 100])
     aggregate, result = random.choice(AGGREGATES)
     build = observed(lambda graph: graph.window(LEFT, size, aggregate=aggregate, keys_max=keys_max))
-    reader, reference = Reader(random, build), Rolling(size, keys_max, result)
+    reader = Reader(random, build)
+    reference = Rolling(size, keys_max, result)
     play(random, reader, lambda entry, _: reference.take(entry))
     assert reader.results == pytest.approx(reference.results, rel=1e-9)
 

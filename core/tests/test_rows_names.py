@@ -86,7 +86,8 @@ def test_m5_what_does_not_fit_is_refused_when_the_route_is_made(wrong: dict[str,
 
 def test_m9_try_publish_never_waits_and_uses_no_number_when_it_cannot() -> None:
     graph = Graph()
-    inside, leave = threading.Event(), threading.Event()
+    inside = threading.Event()
+    leave = threading.Event()
 
     def busy(event: Event[int]) -> None:
         inside.set()
@@ -255,7 +256,8 @@ def test_m17_a_part_whose_building_fails_leaves_nothing_behind() -> None:
 async def test_m18_an_observer_runs_in_the_turn_in_a_thread_of_its_own_or_in_the_loop() -> None:
     graph = Graph()
     where: dict[str, threading.Thread] = {}
-    thread_done, loop_done = threading.Event(), asyncio.Event()
+    thread_done = threading.Event()
+    loop_done = asyncio.Event()
 
     def in_thread(event: Event[int]) -> None:
         where["queue"] = threading.current_thread()
@@ -276,7 +278,8 @@ async def test_m18_an_observer_runs_in_the_turn_in_a_thread_of_its_own_or_in_the
 
 def test_m19_publishing_on_the_same_route_inside_its_observer_is_no_recursion() -> None:
     graph = Graph()
-    depth, deepest = [0], [0]
+    depth = [0]
+    deepest = [0]
 
     def again(event: Event[int]) -> None:
         depth[0] += 1

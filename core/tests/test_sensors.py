@@ -157,7 +157,9 @@ def test_m125_a_run_loop_steps_in_its_rhythm_survives_failures_and_stops() -> No
 
 
 def test_m125_a_slow_step_skips_beats_and_never_overlaps() -> None:
-    running, overlaps, done = threading.Lock(), [0], threading.Event()
+    running = threading.Lock()
+    overlaps = [0]
+    done = threading.Event()
     steps = [0]
 
     def slow() -> None:

@@ -102,7 +102,8 @@ def test_m115_broadcast_copies_to_all_or_installs_nothing() -> None:
 
 def test_m115_a_tee_never_holds_up_the_main_flow() -> None:
     graph = Graph()
-    inside, leave = threading.Event(), threading.Event()
+    inside = threading.Event()
+    leave = threading.Event()
 
     def slow(event: Any) -> None:
         inside.set()
@@ -125,7 +126,8 @@ def test_m115_fan_in_by_time_orders_over_sources_and_late_events_are_counted() -
     graph = Graph(clock=ManualClock(100 * S))
     ins = routes("in", 2)
     operator = graph.shapes.fan_in(ins, sink, order="timestamp", wait=10.0, late=late)
-    got, behind = collect(graph, sink), collect(graph, late)
+    got = collect(graph, sink)
+    behind = collect(graph, late)
     for number, at in ((0, 1), (0, 3), (1, 2), (1, 4)):
         graph.publish(ins[number], f"{at}", time=at * S)
     assert got == ["1", "2", "3"]
@@ -256,7 +258,8 @@ def test_m115_a_proposal_without_enough_votes_times_out_and_may_not_come_back_be
 
 def test_m115_replication_is_done_when_its_policy_holds() -> None:
     graph = Graph(clock=ManualClock(100 * S))
-    replicas, acks = routes("replica", 3), routes("ack", 3)
+    replicas = routes("replica", 3)
+    acks = routes("ack", 3)
     graph.shapes.replicate(source, replicas, acks, sink, policy="quorum", timeout=5.0)
     done = collect(graph, sink)
     graph.publish(source, "x", correlation="w1")
@@ -274,8 +277,10 @@ def test_m115_replication_is_done_when_its_policy_holds() -> None:
 def test_of_too_many_proposals_the_oldest_ends_early_and_says_so() -> None:
     graph = Graph(clock=ManualClock(0))
     members = routes("vote", 2)
-    count, more = 65_536, 3
-    ended, results = collect(graph, timed_out), list[tuple[str, list[str]]]()
+    count = 65_536
+    more = 3
+    ended = collect(graph, timed_out)
+    results = list[tuple[str, list[str]]]()
     graph.observe(sink, lambda event: results.append((event.key, event.taints)))
     operator = graph.shapes.quorum(members, sink, threshold=2, timeout=9.0, timed_out=timed_out, by="key")
     for number in range(count + more):

@@ -141,7 +141,8 @@ def test_functions_go_on_with_states_that_json_does_not_know() -> None:
             operator = plan(graph.pipe(IN)).observe(out.append)
             for item in values:
                 if stops:
-                    state, graph = operator.checkpoint(), Graph()
+                    state = operator.checkpoint()
+                    graph = Graph()
                     operator = plan(graph.pipe(IN)).observe(out.append)
                     operator.restore(state)
                 graph.publish(IN, item)
@@ -150,7 +151,8 @@ def test_functions_go_on_with_states_that_json_does_not_know() -> None:
 
 
 def test_a_state_that_is_refused_changes_nothing() -> None:
-    graph, out = Graph(), list[float]()
+    graph = Graph()
+    out = list[float]()
     operator = graph.pipe(IN).scan(lambda total, item: total + item, 0.0).observe(out.append)
     graph.publish(IN, 1.0)
     state = operator.checkpoint()

@@ -29,7 +29,8 @@ def only_file(folder: Path) -> Path:
 
 def test_hf2_a_record_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
     graph = Graph()
-    crashed, copy = tmp_path / "log", tmp_path / "copy"
+    crashed = tmp_path / "log"
+    copy = tmp_path / "copy"
     log = EventLog(crashed, LEVEL)
     for value in range(3):
         log.append(graph.publish(LEVEL, value))

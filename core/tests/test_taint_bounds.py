@@ -62,7 +62,8 @@ def test_m96_what_an_operator_makes_above_it_is_its_failure(way: str) -> None:
 
 
 def test_m96_a_batch_from_elsewhere_above_it_is_refused_whole() -> None:
-    here, there = Graph(name="here"), Graph(name="there")
+    here = Graph(name="here")
+    there = Graph(name="there")
     tap = there.links.tap(IN)
     there.publish(IN, 1.0)
     there.publish(IN, 2.0, taints=[Taint.TIME_UNKNOWN])

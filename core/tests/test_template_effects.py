@@ -74,7 +74,8 @@ def test_effects_compare_whole_names() -> None:
 
 
 def test_read_file_reads_only_regular_files_within_its_folder(tmp_path: Path) -> None:
-    inside, secret = tmp_path / "in", tmp_path / "in-secret"
+    inside = tmp_path / "in"
+    secret = tmp_path / "in-secret"
     inside.mkdir()
     for path, text in (
         (secret, "no"),
@@ -307,7 +308,8 @@ def test_a_request_without_an_answer_gets_504() -> None:
 def test_a_request_gets_503_without_credit_and_when_the_network_stops() -> None:
     with hooked() as hook:
         with hook.graph.stream(hook.net.route("listen.request"), capacity=1, overflow="block"):
-            waiting, _ = hook.ask(), hook.next()
+            waiting = hook.ask()
+            _ = hook.next()
             assert response(hook.ask())[0] == 503
         hook.net.close()
         assert response(waiting)[0] == 503
@@ -375,11 +377,9 @@ def test_http_request_tells_a_response_from_none(
 def test_https_needs_a_certificate_that_this_machine_trusts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key, name, pem = (
-        Ed25519PrivateKey.generate(),
-        x509.Name.from_rfc4514_string("CN=test"),
-        tmp_path / "server.pem",
-    )
+    key = Ed25519PrivateKey.generate()
+    name = x509.Name.from_rfc4514_string("CN=test")
+    pem = tmp_path / "server.pem"
     made = x509.CertificateBuilder(
         name, name, key.public_key(), 1, datetime(2000, 1, 1, tzinfo=UTC), datetime(2999, 1, 1, tzinfo=UTC)
     )
@@ -441,7 +441,8 @@ TEXTS = pytest.mark.parametrize("text", ["a value", "", "ü" * 100_000], ids=["u
 def test_r42_files_are_written_and_read_also_after_a_wrong_type_and_a_restart(
     text: str, tmp_path: Path
 ) -> None:
-    effects, path = Effects(files=[tmp_path]), tmp_path / "f"
+    effects = Effects(files=[tmp_path])
+    path = tmp_path / "f"
     with (
         Rig("write_file", {"path": path}, effects=effects, types={"in": str}) as write,
         Rig("read_file", {}, effects=effects, types={"path": Any}) as read,

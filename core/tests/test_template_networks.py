@@ -282,7 +282,8 @@ def test_r09_r15_a_stopped_template_holds_up_its_producer_and_keeps_its_ticks_on
 
 
 def test_collect_and_merge_take_bytes_and_arrays() -> None:
-    data, pair = [bytes(range(256))[-size:] for size in (1, 2, 3, 256)] + [b""], Schema.numpy("u1", (2,))
+    data = [bytes(range(256))[-size:] for size in (1, 2, 3, 256)] + [b""]
+    pair = Schema.numpy("u1", (2,))
     with Rig("collect", {"count": 5}, types={"in": bytes}) as rig:
         rig.send("in", *data)
         assert rig.taken()[0] == ("out", data)

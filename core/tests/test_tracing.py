@@ -63,7 +63,8 @@ def test_a_span_lasts_as_long_as_the_observers_of_its_event() -> None:
 def test_a_batch_that_leaves_is_a_child_of_its_events() -> None:
     graph, tracing = traced()
     tap = graph.links.tap(SOURCE)
-    first, second = graph.publish(SOURCE, 1.0), graph.publish(SOURCE, 2.0)
+    first = graph.publish(SOURCE, 1.0)
+    second = graph.publish(SOURCE, 2.0)
     tracing.take()
     batch = tap.drain()
     assert batch is not None

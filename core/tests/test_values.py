@@ -133,7 +133,8 @@ def test_a_model_that_does_not_write_all_its_fields_is_refused_at_once(of: Any) 
 
 
 def test_a_secret_with_a_serializer_of_its_own_comes_back() -> None:
-    schema, given = Schema.of(Told), Told(token=pydantic.SecretStr("a"), other=pydantic.SecretStr("b"))
+    schema = Schema.of(Told)
+    given = Told(token=pydantic.SecretStr("a"), other=pydantic.SecretStr("b"))
     assert schema.decode(schema.encode(given)) == given
 
 
@@ -153,7 +154,8 @@ def test_a_model_with_aliases_comes_back() -> None:
     for given in (named, holder):
         schema = Schema.of(type(given))
         assert schema.decode(schema.encode(given)) == given
-    graph, source = Graph(), route("check", "values", "named", schema=Schema.of(Named))
+    graph = Graph()
+    source = route("check", "values", "named", schema=Schema.of(Named))
     seen: list[float] = []
     graph.pipe(source).map(core.field("celsius")).observe(seen.append)
     graph.publish(source, named)
@@ -204,7 +206,8 @@ def test_a_union_has_a_name(of: Any) -> None:
     ],
 )
 def test_numpy_scalars_are_values(schema: Schema[Any], given: Any, wanted: Any) -> None:
-    graph, r = Graph(), route("val", "test", "scalar", schema=schema)
+    graph = Graph()
+    r = route("val", "test", "scalar", schema=schema)
     graph.publish(r, given)
     graph.publish_many(r, [given])
     found = [event.value for event in graph.replay(r).events]
@@ -231,7 +234,8 @@ def test_numpy_scalars_are_held_to_the_same_rules(schema: Schema[Any], given: An
 
 
 def test_a_function_may_give_numpy_scalars_to_operators_and_routes() -> None:
-    graph, sink = Graph(), route("val", "test", "sink", schema=Schema.float())
+    graph = Graph()
+    sink = route("val", "test", "sink", schema=Schema.float())
     seen: list[Any] = []
     scaled: Pipeline[Any] = graph.pipe(FLOATS).map(lambda reading: np.float32(reading + 1))
     scaled.into(sink)
@@ -313,7 +317,8 @@ def test_a_pipeline_may_be_installed_any_number_of_times(name: str) -> None:
 def test_what_is_changed_after_it_was_described_changes_nothing() -> None:
     graph = Graph()
     seen: list[Any] = []
-    seed, config = [0.0], {"keys_max": 5}
+    seed = [0.0]
+    config = {"keys_max": 5}
     pipe = graph.pipe(FLOATS).stage(Stage("distinct", config)).scan(lambda state, v: [*state, v], seed)
     seed.append(9.0)
     config["keys_max"] = -1

@@ -458,7 +458,8 @@ def test_a_duration_of_event_time_that_is_no_int_is_refused_as_one(name: str, wr
 
 def restarted(names: list[str | None], overlap: int, at_once: int) -> list[int]:
     """Results of windows over a route whose producer is started again for each name."""
-    reader, seen = Graph(), list[int]()
+    reader = Graph()
+    seen = list[int]()
     reader.window(IN, width=10, aggregate=count()).observe(seen.append)
     inlet = reader.links.inlet(IN)
     begin = 0
@@ -485,7 +486,8 @@ def test_windows_go_on_when_a_producer_without_a_name_starts_again(at_once: int)
 
 
 def test_a_producer_without_a_name_that_speaks_again_counts_again() -> None:
-    reader, seen = Graph(), list[int]()
+    reader = Graph()
+    seen = list[int]()
     reader.window(IN, width=10, aggregate=count()).observe(seen.append)
     inlet = reader.links.inlet(IN)
     producers = [Graph(), Graph()]

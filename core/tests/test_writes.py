@@ -21,8 +21,10 @@ from meshfold.core.writes import (
 )
 from problems import wiring_problems
 
-PENDING, STALE = "COHERENCE_WRITE_PENDING", "COHERENCE_STALE_REPORTED"
-UNMATCHED, STABLE = "COHERENCE_ECHO_UNMATCHED", "COHERENCE_STABLE"
+PENDING = "COHERENCE_WRITE_PENDING"
+STALE = "COHERENCE_STALE_REPORTED"
+UNMATCHED = "COHERENCE_ECHO_UNMATCHED"
+STABLE = "COHERENCE_STABLE"
 EPOCHS = route("plant", "time", "epoch", schema=Schema.int())
 TARGET = route("plant", "heat", "target", schema=Schema.int())
 SEEN = route("plant", "heat", "seen", schema=Schema.int())
@@ -35,7 +37,8 @@ def power(**options: Any) -> WriteBinding[int, int]:
 
 
 def bound(**options: Any) -> tuple[Graph, WriteBinding[int, int], Shadow[int, int]]:
-    graph, binding = Graph(), power(**options)
+    graph = Graph()
+    binding = power(**options)
     return graph, binding, graph.writes.bind(binding)
 
 
@@ -54,7 +57,8 @@ def test_m70_routes_that_do_not_belong_together_are_refused() -> None:
 
 
 def test_m70_a_request_from_before_the_binding_is_projected_once() -> None:
-    graph, binding = Graph(), power()
+    graph = Graph()
+    binding = power()
     request = graph.publish(binding.request, 40)
     with graph.writes.bind(binding):
         desired = graph.latest(binding.desired)
@@ -192,7 +196,8 @@ def test_m73_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
             echoed = acked = behind = False
         elif what == "ack" and requests:
             shadow.acknowledge(requests[-1])
-            acked, behind = True, False
+            acked = True
+            behind = False
         elif what != "ack":
             cause = None
             if what == "report" and requests:
@@ -201,7 +206,9 @@ def test_m73_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
                 cause = requests[-2]
             shadow.report(value, cause=cause)
             ours = cause is not None and cause is requests[-1]
-            reported, behind, foreign = value, acked, bool(requests) and not ours
+            reported = value
+            behind = acked
+            foreign = bool(requests) and not ours
             echoed = echoed or ours
             if not requests or ours or effective is None:
                 effective = value
@@ -305,7 +312,8 @@ def test_m75_an_acknowledgement_from_before_does_not_count() -> None:
 
 def test_m75_what_expires_is_told_and_put_aside() -> None:
     graph = Graph()
-    seen, dead = sent(graph), []
+    seen = sent(graph)
+    dead = []
     graph.observe(DEAD, lambda event: dead.append((event.value, event.taints)))
     graph.writes.publish(TARGET, 5, after_ack=ACKS, expires_at_epoch=2, dead_letter=DEAD)
     runs = [graph.writes.run() for _ in range(3)]
@@ -455,7 +463,8 @@ def test_m78_a_function_that_fails_or_writes_elsewhere_writes_nothing() -> None:
 def test_m78_epochs_do_not_overlap() -> None:
     graph = Graph()
     graph.publish(SEEN, 0)
-    inside, leave = threading.Event(), threading.Event()
+    inside = threading.Event()
+    leave = threading.Event()
 
     def step(frame: Frame) -> dict[Any, int]:
         inside.set()
@@ -480,7 +489,8 @@ def test_m79_results_wait_for_the_next_epoch_and_a_loop_runs_once_for_each() -> 
     step = ReadThenWriteNextEpochStep.map("count", SEEN, TARGET, lambda value: value + 1)
     operator = step.install(graph)
     assert step.install(graph).id == operator.id
-    seen, again = sent(graph), sent(graph)
+    seen = sent(graph)
+    again = sent(graph)
     graph.connect(TARGET, SEEN)
     graph.publish(SEEN, 0, epoch=1)
     assert seen == []

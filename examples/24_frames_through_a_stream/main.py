@@ -6,11 +6,13 @@ from meshfold.core import Graph
 from meshfold.core.actors import Actor, ByteStream, In, Network, Out, actor, template
 from meshfold.core.errors import StreamClosed
 
-WIDTH, HEIGHT = 320, 240
+WIDTH = 320
+HEIGHT = 240
 
 
 class Camera(Actor):
-    fade_in, video = In(int), Out(ByteStream)
+    fade_in = In(int)
+    video = Out(ByteStream)
 
     def run(self, tick):
         try:

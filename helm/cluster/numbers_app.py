@@ -17,7 +17,8 @@ RATE = 1000
 async def publish(node: Node, stop: asyncio.Event) -> None:
     """Publish consecutive numbers."""
     await node.share(NUMBERS).ready(120)
-    begun, sent = time.monotonic(), 0
+    begun = time.monotonic()
+    sent = 0
     while not stop.is_set():
         await asyncio.sleep(0.05)
         due = int((time.monotonic() - begun) * RATE)

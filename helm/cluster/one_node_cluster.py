@@ -13,7 +13,9 @@ from pathlib import Path
 from select import select
 from typing import Any
 
-NODE, PODS, SERVICES = "10.244.0.1", "10.244.0.0/24", "10.96.0.0/24"
+NODE = "10.244.0.1"
+PODS = "10.244.0.0/24"
+SERVICES = "10.96.0.0/24"
 PAUSE = "docker.io/meshfold-test/pause:1"
 VOLUMES = 32
 WAIT_S = 420
@@ -83,7 +85,8 @@ class Cluster:
         self._write("pods.conflist", {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]})
 
     def _control_plane(self) -> None:
-        token, key = secrets.token_hex(), self._write("accounts.key", run("openssl", "genrsa"))
+        token = secrets.token_hex()
+        key = self._write("accounts.key", run("openssl", "genrsa"))
         self._start("etcd", data_dir="etcd", unsafe_no_fsync=True)
         self._start(
             "kube-apiserver",

@@ -140,7 +140,8 @@ def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:
     install()
     voters()
     # Producer and reader of this at-most-once route start in any order. The mesh must have counted what the reader missed.
-    missing, rows = flowing()["missing"], eventually(lambda: meshfold("audit", "flow"))["routes"]
+    missing = flowing()["missing"]
+    rows = eventually(lambda: meshfold("audit", "flow"))["routes"]
     assert missing <= sum(sum(row["dropped"].values()) for row in rows), rows
 
 

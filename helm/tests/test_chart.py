@@ -180,7 +180,8 @@ def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: Char
         pod = objects["StatefulSet", VOTERS]["spec"]["template"]["metadata"]["annotations"]
         return tomllib.loads(text), pod["checksum/config"]
 
-    (debug, one), (error, other) = at("debug"), at("error")
+    (debug, one) = at("debug")
+    (error, other) = at("error")
     assert debug == {"node": {"log_level": "debug", "log_format": "json"}}
     assert error["node"]["log_level"] == "error"
     assert one != other

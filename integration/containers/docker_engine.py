@@ -129,7 +129,10 @@ def _import(
     with tarfile.open(fileobj=packed, mode="w") as archive:
         for path, mode in folders.items():
             entry = tarfile.TarInfo(path)
-            entry.type, entry.mode, entry.uid, entry.gid = tarfile.DIRTYPE, mode, UID, UID
+            entry.type = tarfile.DIRTYPE
+            entry.mode = mode
+            entry.uid = UID
+            entry.gid = UID
             archive.addfile(entry)
         for path, source in files.items():
             archive.add(source.resolve(), path)

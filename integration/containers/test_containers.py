@@ -71,7 +71,8 @@ def check_ledgers(mesh: ContainerMesh, found: dict[str, dict[str, Any]], lives: 
     lost = 0
     sent = published(mesh)
     for life in lives:
-        row, got = found[life], received(mesh, life)
+        row = found[life]
+        got = received(mesh, life)
         assert got == sorted(set(got)), "out of order or twice"
         assert row["delivered"] == len(got)
         missing = got[-1] - got[0] + 1 - len(got)

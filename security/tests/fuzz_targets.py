@@ -62,10 +62,12 @@ def _frame() -> Target:
         mesh.edge.seal().whole(),
         mesh.edge.seal(meta=b"m" * 2000, payload=b"p" * 2000, compress=True).whole(),
     ]
-    honest, before = set(seeds), mesh.edge.seal().whole()
+    honest = set(seeds)
+    before = mesh.edge.seal().whole()
 
     def run(data: bytes) -> str:
-        opener, words = mesh.hub.opener, []
+        opener = mesh.hub.opener
+        words = []
         if not opener._predictions:
             opener.open_events("d", SECRET, before)
         for form in ("d", "m"):
@@ -86,14 +88,13 @@ def _frame() -> Target:
 
 
 def _channel() -> Target:
-    mesh, kind = Mesh(), FrameKind.WRITE
+    mesh = Mesh()
+    kind = FrameKind.WRITE
     asker, answerer = channel_sides(mesh.channel())
     request, seen = (asker.seal_request(kind, b"the request", "w", 0) for _ in range(2))
     answerer.open_request(kind, seen, "w", 0)
-    answer, reset = (
-        answerer.seal_answer(b"the answer", request),
-        ChannelTable(0).reset(mesh.hub.keys, request, 9),
-    )
+    answer = answerer.seal_answer(b"the answer", request)
+    reset = ChannelTable(0).reset(mesh.hub.keys, request, 9)
 
     def run(data: bytes) -> str:
         reader = copy.copy(answerer)

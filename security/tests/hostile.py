@@ -45,7 +45,8 @@ class Row:
         count = 0
         opener = self.reader.opener
         for raw in frames:
-            before, state = opener.counters(), opener.fingerprint()
+            before = opener.counters()
+            state = opener.fingerprint()
             found = refused_as(lambda raw=raw: opener.open_events(form, address, raw))  # type: ignore[misc]
             assert found in reasons, f"{found} instead of {reasons}, variant {count}, seed {self.seed}"
             after = opener.counters()

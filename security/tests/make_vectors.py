@@ -198,7 +198,9 @@ def resigned(party: Party, raw: bytes) -> bytes:
     import hashlib
 
     (meta_len,) = struct.unpack_from(">I", raw, 64)
-    header, meta, payload = raw[:96], raw[96 : 96 + meta_len], raw[96 + meta_len : -64]
+    header = raw[:96]
+    meta = raw[96 : 96 + meta_len]
+    payload = raw[96 + meta_len : -64]
     said = signed_bytes(SECRET.digest, header, meta, hashlib.sha256(payload).digest())
     return header + meta + payload + party.keys.sign(SIG_DOMAIN, said)
 
@@ -206,7 +208,8 @@ def resigned(party: Party, raw: bytes) -> bytes:
 def control_cases() -> list[Case]:
     """Return control frames for one node, and control frames with the members' key."""
     mesh = Mesh()
-    edge, hub = mesh.edge, mesh.hub
+    edge = mesh.edge
+    hub = mesh.hub
     members = {str(epoch): key.hex() for epoch, _, key in mesh.tree.store.members()}
     box = edge.sealer.seal_box(
         FrameKind.QUERY, hub.identity, b"question", hlc=NOW_MS << 16, policy_epoch=0, subject="q.hub"
@@ -495,8 +498,10 @@ def policy_cases() -> list[Case]:
 def voter_list_cases() -> list[Case]:
     """VL1."""
     lists = VoterLists()
-    (first, second, _), proposal = lists.previous, lists.proposal
-    raw, head = lists.signed(first, second), len(proposal.head())
+    (first, second, _) = lists.previous
+    proposal = lists.proposal
+    raw = lists.signed(first, second)
+    head = len(proposal.head())
     holds = {"number": 7, "voters": [one.node_pub.hex() for one in proposal.identities], "in_force": True}
     rows: list[tuple[str, bytes, Any]] = [
         ("signed by a majority", raw, holds),
@@ -565,7 +570,8 @@ def wrap_cases() -> list[Case]:
 def enrolment_cases() -> list[Case]:
     """Return join requests."""
     mesh = Mesh()
-    enrol, secret = X25519PrivateKey.generate(), b"s" * 32
+    enrol = X25519PrivateKey.generate()
+    secret = b"s" * 32
     token = JoinToken(
         "mesh",
         CLUSTER,
@@ -609,11 +615,15 @@ def enrolment_cases() -> list[Case]:
 
 def channel_cases() -> list[Case]:
     """Return requests, answers and resets of secure channels. `before` are the requests that were accepted earlier."""
-    mesh, kind, body = Mesh(), FrameKind.WRITE, {"body": b"the body".hex()}
-    aes, chacha = mesh.channel(1), mesh.channel(2)
+    mesh = Mesh()
+    kind = FrameKind.WRITE
+    body = {"body": b"the body".hex()}
+    aes = mesh.channel(1)
+    chacha = mesh.channel(2)
     asker, answerer = channel_sides(aes)
     first, second, *_, last = (asker.seal_request(kind, b"the body", "w", 5) for _ in range(1025))
-    answer, reset = answerer.seal_answer(b"the body", first), ChannelTable(0).reset(mesh.hub.keys, first, 70)
+    answer = answerer.seal_answer(b"the body", first)
+    reset = ChannelTable(0).reset(mesh.hub.keys, first, 70)
     asks: Case = aes | {"message": "request", "kind": kind, "subject": "w", "now_ms": 60_005, "before": []}
     answers: Case = aes | {"message": "answer", "request": first.hex()}
     resets = answers | {"message": "reset"}

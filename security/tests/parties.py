@@ -95,7 +95,8 @@ class Party:
 
 def channel_sides(of: dict[str, Any]) -> list[channel.Channel]:
     """Return asker and answerer of the channel that `Mesh.channel` describes. It begins at 0 ms."""
-    shares, parties = [channel.KeyShare(0), channel.KeyShare(0)], list[channel.Party]()
+    shares = [channel.KeyShare(0), channel.KeyShare(0)]
+    parties = list[channel.Party]()
     for share, side in zip(shares, (of["asker"], of["answerer"]), strict=True):
         share._private = X25519PrivateKey.from_private_bytes(bytes.fromhex(side["share_private"]))
         share.public = share._private.public_key().public_bytes_raw()

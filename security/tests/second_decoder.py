@@ -83,7 +83,8 @@ def commit(key_class: str, tokens: list[str], vector: tuple[int, ...], key: byte
 
 class Cursor:
     def __init__(self, data: bytes) -> None:
-        self.data, self.at = data, 0
+        self.data = data
+        self.at = 0
 
     def take(self, size: int) -> bytes:
         need(self.at + size <= len(self.data), "short")
@@ -153,8 +154,12 @@ def inflate(data: bytes) -> bytes:
 
 def frame(case: dict[str, Any]) -> dict[str, Any]:
     """Decode an event frame in one of its two forms, or a chunk."""
-    raw, form, address = bytes.fromhex(case["input"]), case["form"], case["address"]
-    sender, digest, now = bytes.fromhex(case["sender_pub"]), sha(address.encode()), case["now_ms"]
+    raw = bytes.fromhex(case["input"])
+    form = case["form"]
+    address = case["address"]
+    sender = bytes.fromhex(case["sender_pub"])
+    digest = sha(address.encode())
+    now = case["now_ms"]
     head = header(raw)
     need(head["kind"] in (1, 7), "kind")
     need(bool(head["flags"] & 8), "unsigned")
@@ -174,10 +179,12 @@ def frame(case: dict[str, Any]) -> dict[str, Any]:
     need(len(raw) >= size, "short")
     need(len(raw) == size, "ext")
     middle = 96 + head["meta_len"]
-    meta, rest = raw[96:middle], raw[middle : middle + tail]
+    meta = raw[96:middle]
+    rest = raw[middle : middle + tail]
     told = rest if form == "m" else (sha(rest) if rest else b"")
     signed(sender, b"MF1 sig", digest + raw[:96] + meta + told, raw[-64:])
-    tokens, out = address.split("."), {}
+    tokens = address.split(".")
+    out = {}
     for place, (key_class, data) in enumerate((("m", meta), ("d", rest))):
         if key_class == "d" and (form == "m" or not rest):
             continue
@@ -224,8 +231,10 @@ def chunk(head: dict[str, Any], place: bytes, part: bytes) -> dict[str, Any]:
 
 def control(case: dict[str, Any]) -> dict[str, Any]:
     """Decode a control frame for one node, or one with the members' key."""
-    raw, subject = bytes.fromhex(case["input"]), sha(case["subject"].encode())
-    sender, head = bytes.fromhex(case["sender_pub"]), header(raw)
+    raw = bytes.fromhex(case["input"])
+    subject = sha(case["subject"].encode())
+    sender = bytes.fromhex(case["sender_pub"])
+    head = header(raw)
     need(head["flags"] == 9, "flags")
     need(len(raw) == 96 + head["meta_len"] + 64, "short")
     boxed = "wrap_private" in case
@@ -258,12 +267,14 @@ def unwrap(case: dict[str, Any], box: bytes, info: bytes, reason: str) -> bytes:
 
 
 def pattern_fits(above: str, below: str) -> bool:
-    a, b = above.split("."), below.split(".")
+    a = above.split(".")
+    b = below.split(".")
     return a == b if a[-1] != ">" else len(b) >= len(a) and b[: len(a) - 1] == a[:-1]
 
 
 def tighter(above: tuple[int, tuple[int, ...]], below: tuple[int, tuple[int, ...]]) -> bool:
-    (kind, was), (other, now) = above, below
+    (kind, was) = above
+    (other, now) = below
     inside = was[0] <= now[0] and now[-1] <= was[-1] if kind == 3 else now[0] <= was[0]
     return kind == other and inside
 
@@ -277,12 +288,14 @@ def capability(cursor: Cursor) -> dict[str, Any]:
     names = tokens[:-1] if tokens[-1] == ">" else tokens
     need(all(TOKEN.fullmatch(one) for one in names), "pattern")
     need(len(names) == 6 if names == tokens else len(names) < 6, "pattern")
-    data, at = cursor.take(cursor.take(1)[0]), 0
+    data = cursor.take(cursor.take(1)[0])
+    at = 0
     caveats: list[Any] = []
     forms = {1: ">I", 2: ">Q", 3: ">II", 4: ">Q"}
     while at < len(data):
         need(data[at] in forms and at + 1 < len(data), "ext")
-        form, value = forms[data[at]], data[at + 2 : at + 2 + data[at + 1]]
+        form = forms[data[at]]
+        value = data[at + 2 : at + 2 + data[at + 1]]
         need(len(value) == data[at + 1] == struct.calcsize(form), "ext")
         need(not caveats or data[at] > caveats[-1][0], "ext")
         caveats.append((data[at], struct.unpack(form, value)))
@@ -293,7 +306,8 @@ def capability(cursor: Cursor) -> dict[str, Any]:
 
 def grant(case: dict[str, Any]) -> dict[str, Any]:
     """Decode a grant, root first."""
-    raw, now = bytes.fromhex(case["input"]), case["now_ms"]
+    raw = bytes.fromhex(case["input"])
+    now = case["now_ms"]
     need(len(raw) <= 4096, "size")
     cursor = Cursor(raw)
     links: list[Any] = []
@@ -347,10 +361,12 @@ def identity(case: dict[str, Any]) -> dict[str, Any]:
     magic, version, cluster, _, node, wrap, login, _, after = cursor.numbers(">2sB16s16s32s32s32sQQ")
     need(magic == b"ID", "magic")
     need(version == 1, "version")
-    name, count = cursor.text(), cursor.take(1)[0]
+    name = cursor.text()
+    count = cursor.take(1)[0]
     need(count <= 8 and bool(name), "format")
     roles = [cursor.text() for _ in range(count)]
-    issuer, signature = cursor.take(32), cursor.take(64)
+    issuer = cursor.take(32)
+    signature = cursor.take(64)
     cursor.end()
     check_ed(node)
     u = int.from_bytes(wrap, "little")
@@ -379,7 +395,8 @@ def key_packet(case: dict[str, Any]) -> dict[str, Any]:
     raw = bytes.fromhex(case["input"])
     cursor = Cursor(raw)
     voter, grantee, _, size = cursor.numbers(">8s8sQI")
-    box, signature = cursor.take(size), cursor.take(64)
+    box = cursor.take(size)
+    signature = cursor.take(64)
     cursor.end()
     need(voter.hex() in case["voters"], "member")
     signed(bytes.fromhex(case["voters"][voter.hex()]), b"MF1 keys", raw[:-64], signature)
@@ -390,11 +407,13 @@ def key_packet(case: dict[str, Any]) -> dict[str, Any]:
     members = [(body.numbers(">HQ"), body.take(32))[0][0] for _ in range(count)]
     found = []
     for _ in range(body.numbers(">H")[0]):
-        key_class, size = body.take(1).decode("ascii", "replace"), body.take(1)[0]
+        key_class = body.take(1).decode("ascii", "replace")
+        size = body.take(1)[0]
         need(key_class in ("m", "d", "x") and size <= 6, "format")
         tokens = [body.text() for _ in range(size)]
         vector = body.numbers(f">{size + 1}H")
-        kc, key = body.take(32), body.take(32)
+        kc = body.take(32)
+        key = body.take(32)
         need(commit(key_class, tokens, vector, key) == kc, "commit")
         found.append([key_class, ".".join(tokens), list(vector), key.hex()])
     body.end()
@@ -505,13 +524,15 @@ def wrap(case: dict[str, Any]) -> dict[str, Any]:
 
 def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     """Decode a join request, as the issuer of the token."""
-    raw, secret = bytes.fromhex(case["input"]), bytes.fromhex(case["secret"])
+    raw = bytes.fromhex(case["input"])
+    secret = bytes.fromhex(case["secret"])
     cluster = bytes.fromhex(case["cluster"])
     need(len(raw) > 16, "short")
     need(raw[:16] == sha(b"MF1 token id\0" + secret)[:16], "member")
     inner = unwrap(case, raw[16:], b"MF1 enrol request" + cluster + raw[:16], "unwrap")
     need(len(inner) == 176 + 32, "short")
-    body, mac = inner[:176], inner[176:]
+    body = inner[:176]
+    mac = inner[176:]
     said = b"".join(bytes([len(one.encode())]) + one.encode() for one in case["names"])
     head = (
         b"MF1 enrol request" + cluster + bytes.fromhex(case["authority"]) + bytes.fromhex(case["enrol_pub"])
@@ -537,11 +558,9 @@ def channel_keys(case: dict[str, Any]) -> bytes:
 
 
 def channel(case: dict[str, Any]) -> dict[str, Any]:
-    raw, asked, keys = (
-        bytes.fromhex(case["input"]),
-        bytes.fromhex(case.get("request", ""))[:48],
-        channel_keys(case),
-    )
+    raw = bytes.fromhex(case["input"])
+    asked = bytes.fromhex(case.get("request", ""))[:48]
+    keys = channel_keys(case)
 
     def body(key: bytes, start: int, bound: bytes) -> dict[str, Any]:
         nonce = raw[start - 8 : start].rjust(12, b"\0")
@@ -557,7 +576,8 @@ def channel(case: dict[str, Any]) -> dict[str, Any]:
         return body(keys[32:64], 11, asked)
     need(len(raw) >= 48, "short")
     need(raw[3] == case["kind"], "kind")
-    counter, seen = int.from_bytes(raw[40:48]), {0, *(int(one[80:96], 16) for one in case["before"])}
+    counter = int.from_bytes(raw[40:48])
+    seen = {0, *(int(one[80:96], 16) for one in case["before"])}
     need(counter not in seen and counter > max(seen) - 1024, "replay")
     need(raw[24:40] == keys[64:], "tag")
     found = body(keys[:32], 48, case["subject"].encode())

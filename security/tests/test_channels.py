@@ -13,12 +13,14 @@ from meshfold.security.hash_chain import LINKS_MAX, HashChain, steps_between
 from meshfold.security.replay import WINDOW
 
 CLUSTER = bytes(16)
-ASKER, ANSWERER = NodeKeys.generate(), NodeKeys.generate()
+ASKER = NodeKeys.generate()
+ANSWERER = NodeKeys.generate()
 
 
 def pair(suite: int = 1, side: int = 0, **believed: bytes) -> tuple[Channel, Channel]:
     """Both sides of a channel. The answerer may believe something else about one party."""
-    one, two = KeyShare(0), KeyShare(0)
+    one = KeyShare(0)
+    two = KeyShare(0)
     parties = [Party(ASKER.node_pub, b"1" * 8, one.public), Party(ANSWERER.node_pub, b"2" * 8, two.public)]
     asker = one.agree(CLUSTER, suite, *parties)
     parties[side] = parties[side]._replace(**believed)
@@ -78,7 +80,8 @@ def test_a_request_is_accepted_once_in_any_order_within_the_window(order: list[i
 
 
 def test_a_channel_is_replaced_before_it_ends_and_a_reset_says_when_it_was_used() -> None:
-    (asker, answerer), table = pair(), ChannelTable(0)
+    (asker, answerer) = pair()
+    table = ChannelTable(0)
     table.add_outgoing(asker)
     table.add_incoming(answerer)
     request = asker.seal_request(7, b"", "s", 500)
@@ -100,7 +103,8 @@ def test_a_channel_is_replaced_before_it_ends_and_a_reset_says_when_it_was_used(
 
 
 def test_one_node_cannot_fill_the_table() -> None:
-    table, pairs = ChannelTable(0), [pair() for _ in range(2 * CHANNELS_EACH_MAX)]
+    table = ChannelTable(0)
+    pairs = [pair() for _ in range(2 * CHANNELS_EACH_MAX)]
     for _, answerer in pairs:
         table.add_incoming(answerer)
     assert (

@@ -244,7 +244,8 @@ def test_hk13_a_subkey_ends_and_the_next_generation_begins(mesh: Mesh) -> None:
         header = Header.parse(frame.raw_header)
         return header.generation, header.frame_ctr
 
-    keys, ring = mesh.edge.keys, mesh.edge.keyring
+    keys = mesh.edge.keys
+    ring = mesh.edge.keyring
     mesh.edge.sealer = Sealer(keys, CLUSTER, b"by frame", ring, limits=(3, 2**20, 100))
     seen = [standing(mesh.edge.seal()) for _ in range(8)]
     assert seen == [(0, 0), (0, 2), (0, 4), (1, 0), (1, 2), (1, 4), (2, 0), (2, 2)]
@@ -372,7 +373,8 @@ def test_a_shredded_epoch_opens_from_no_copy_of_files_and_stream(mesh: Mesh, tmp
     for party in (mesh.edge, mesh.hub):
         party.keyring = party.sealer._keyring = party.opener._keyring = Keyring(party.keys, party.identity)
     shreddable(mesh, OTHER, 1)
-    packet, frame = mesh.packet(mesh.hub), mesh.edge.seal(OTHER).whole()
+    packet = mesh.packet(mesh.hub)
+    frame = mesh.edge.seal(OTHER).whole()
     assert mesh.hub.opener.open_events("d", OTHER, frame).payload == b"the payload"
     # The shred: voter, grantees' memory, and the wrapping keys that would open recorded packets.
     assert mesh.tree.store.shred(OTHER.tokens, 1)
@@ -455,7 +457,8 @@ def outside(stream: int, epoch: int, at_ms: int) -> Raise:
 
 def test_there_is_always_room_for_what_a_revocation_replaces() -> None:
     """The root and every route outside the tree get new epochs, again and again within a second, in a full record."""
-    now, family = NOW_MS, ("read", "logical", "edge", "vault")
+    now = NOW_MS
+    family = ("read", "logical", "edge", "vault")
     filling = (Raise((*family, f"full-{n}"), 1, now, 0, KC, above=(0,) * 5) for n in itertools.count())
     epochs = Epochs(tuple(outside(stream, 1, now) for stream in range(500)))
     epochs = Epochs(
@@ -476,7 +479,8 @@ def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("meshfold.security.epochs.RAISES_BYTES_MAX", 8192)
-    epochs, now = Epochs(), NOW_MS
+    epochs = Epochs()
+    now = NOW_MS
     for epoch in range(1, 4):
         epochs = epochs.with_raise(outside(1, epoch, now), now)
         now += 3_600_000

@@ -152,7 +152,8 @@ def test_members_frames_open_for_members_only(mesh: Mesh) -> None:
 
 
 def test_a_key_packet_is_for_one_node_and_from_a_voter(mesh: Mesh) -> None:
-    packet, voters = mesh.packet(mesh.hub), mesh.voters
+    packet = mesh.packet(mesh.hub)
+    voters = mesh.voters
     assert reason(lambda: mesh.outsider.keyring.install(packet, voters)) == "unwrap"
     assert reason(lambda: mesh.hub.keyring.install(packet, {})) == "member"
     altered = packet[:40] + bytes([packet[40] ^ 1]) + packet[41:]
@@ -222,7 +223,8 @@ def test_the_points_of_small_order_are_points_of_small_order() -> None:
     from meshfold.security import keys
 
     def add(a: tuple[int, int], b: tuple[int, int]) -> tuple[int, int]:
-        (x1, y1), (x2, y2) = a, b
+        (x1, y1) = a
+        (x2, y2) = b
         k = d * x1 * x2 * y1 * y2 % p
         return (
             (x1 * y2 + x2 * y1) * pow(1 + k, p - 2, p) % p,
@@ -263,7 +265,8 @@ def test_what_is_covered_never_allows_more(
 ) -> None:
     from meshfold.security.capability import pattern_covers
 
-    wide, narrow = Capability(Action(above), parent), Capability(Action(below), child)
+    wide = Capability(Action(above), parent)
+    narrow = Capability(Action(below), child)
     if covers(wide, narrow):
         assert below & ~above == 0
         text = ".".join(address)

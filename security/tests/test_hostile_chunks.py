@@ -56,7 +56,8 @@ def sealed(mesh: Mesh, meta: bytes, payload: bytes, seq: int = 1) -> list[bytes]
 
 
 def test_a_large_event_comes_whole_in_any_order_and_once(mesh: Mesh) -> None:
-    payload, opener = os.urandom(LARGE), mesh.hub.opener
+    payload = os.urandom(LARGE)
+    opener = mesh.hub.opener
     frames = sealed(mesh, b"the metadata", payload)
     assert len(frames) == 3
     row = Row(mesh)
@@ -91,7 +92,8 @@ def test_hw35_a_chunk_that_does_not_fit_is_refused_and_the_whole_goes_on(mesh: M
     honest = bytes(4) + os.urandom(CHUNK_BYTES * 2)
     digest = hashlib.sha256(honest).digest()
     parts = [honest[at : at + CHUNK_BYTES] for at in range(0, len(honest), CHUNK_BYTES)]
-    opener, row = mesh.hub.opener, Row(mesh)
+    opener = mesh.hub.opener
+    row = Row(mesh)
     assert opener.open_events("d", SECRET, chunk(mesh, 0, 3, digest, parts[0], last=False)).partial
     assert row.refuses(lies(mesh, digest), "chunk") >= VARIANTS
     short = mesh.edge.seal(meta=b"no place", payload=b"x", kind=FrameKind.CHUNK, first_seq=51).whole()
@@ -119,7 +121,8 @@ def test_hw35_a_whole_that_is_not_what_its_chunks_said_is_refused_and_gone(mesh:
 
 
 def test_hw35_ten_thousand_wholes_under_way_stay_bounded(mesh: Mesh) -> None:
-    chunks, part = Reassembly(), bytes(CHUNK_BYTES)
+    chunks = Reassembly()
+    part = bytes(CHUNK_BYTES)
     for number in range(10_000):
         sender = struct.pack(">Q", number % 100)
         place = struct.pack(">II32s", 0, 2, struct.pack(">Q", number) * 4)

@@ -43,7 +43,8 @@ def row(mesh: Mesh) -> Row:
 
 def resigned(party: Party, raw: bytes) -> bytes:
     """Return a frame with a changed header, signed again by its sender."""
-    header, sections = raw[:HEADER], raw[HEADER:-SIGNATURE]
+    header = raw[:HEADER]
+    sections = raw[HEADER:-SIGNATURE]
     (meta_len,) = struct.unpack_from(">I", header, 64)
     digest = hashlib.sha256(sections[meta_len:]).digest()
     return (

@@ -38,7 +38,8 @@ class Bench:
         self.mesh = Mesh()
         self.seed = random.randrange(2**32)
         self.rng = random.Random(self.seed)
-        self.holder, self.below = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()
+        self.holder = Ed25519PrivateKey.generate()
+        self.below = Ed25519PrivateKey.generate()
 
     @staticmethod
     def pub(key: Ed25519PrivateKey) -> bytes:
@@ -439,15 +440,18 @@ def test_a_revocation_outranks_an_end_and_an_end_outranks_nothing_at_all() -> No
 
 
 def test_what_a_node_shows_costs_no_more_than_its_allowance(bench: Bench) -> None:
-    book, clock = bench.mesh.book, bench.mesh.clock
-    edge, hub = bench.mesh.edge, bench.mesh.hub
+    book = bench.mesh.book
+    clock = bench.mesh.clock
+    edge = bench.mesh.edge
+    hub = bench.mesh.hub
     raw = edge.grant.raw
 
     def forged() -> Grant:
         return Grant.parse(raw[:-64] + os.urandom(64))
 
     assert refused_as(lambda: book.show(hub.identity.tag, edge.grant, NOW_MS)) == "grant"
-    before, reasons = book.verifications, Counter[str]()
+    before = book.verifications
+    reasons = Counter[str]()
     for _ in range(5000):
         reasons[refused_as(lambda: book.show(edge.identity.tag, forged(), NOW_MS))] += 1
     assert reasons == {"sig": CHECKS_MAX, "limit": 5000 - CHECKS_MAX}
@@ -467,7 +471,8 @@ def test_what_a_node_shows_costs_no_more_than_its_allowance(bench: Bench) -> Non
 
 
 def test_an_expired_grant_that_is_shown_again_and_again_uses_up_nothing(bench: Bench) -> None:
-    book, edge = bench.mesh.book, bench.mesh.edge
+    book = bench.mesh.book
+    edge = bench.mesh.edge
     ended = bench.mesh.authority.issue_grant(
         edge.keys.node_pub,
         (Capability(READ, WIDE),),

@@ -71,7 +71,8 @@ def test_hk11_the_words_of_the_refusal_hold_no_byte_of_the_file(tmp_path: Path) 
 def test_hk09_a_broker_that_chooses_its_nonce_gets_no_signature_of_the_identity() -> None:
     """The server chooses what the login key signs, so its signatures are valid for nothing else."""
     mesh = Mesh()
-    keys, rng = mesh.edge.keys, random.Random(9)
+    keys = mesh.edge.keys
+    rng = random.Random(9)
     wanted = [mesh.hub.grant.raw[:-64], mesh.hub.identity.raw[:-64], mesh.edge.seal().whole()[:-64]]
     for number in range(VARIANTS):
         domain = rng.choice((b"MF1 sig", b"MG1 grant", b"ID1 identity", b"MF1 start", b"MG1 pop"))

@@ -72,7 +72,8 @@ class Past:
         """Return which of the frames the node can open."""
         found = []
         for number, frame in enumerate(self.frames):
-            before, state = party.opener.counters(), party.opener.fingerprint()
+            before = party.opener.counters()
+            state = party.opener.fingerprint()
             try:
                 got = party.opener.open_recorded("d", SECRET, frame.whole())
             except FrameRejected as error:

@@ -60,7 +60,8 @@ def test_the_second_frame_is_predicted_and_accepted_once(compress: bool) -> None
 
 
 def test_every_changed_byte_is_refused_even_if_the_sender_signs_it() -> None:
-    mesh, chance = Readers(), random.Random(1)
+    mesh = Readers()
+    chance = random.Random(1)
     size = len(mesh.usual())
     for at in range(size):
         for signed in (False, True)[: 1 + (at < size - 64)]:

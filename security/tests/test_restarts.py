@@ -97,7 +97,8 @@ def test_a_box_that_may_come_at_any_time_is_opened_once_and_says_what_its_stamp_
 
 
 def test_a_nonce_shows_for_a_minute_or_two_that_a_question_is_fresh() -> None:
-    nonce, at_ms = FreshnessNonce(), 5
+    nonce = FreshnessNonce()
+    at_ms = 5
     first = nonce.current(at_ms)
     assert nonce.proves(first, at_ms + 60_000)
     second = nonce.current(at_ms + 60_001)
@@ -146,7 +147,8 @@ class Lives:
 
     def reason(self, name: bytes, at_ms: int, now_ms: int | None = None) -> str:
         """Return why a frame of an incarnation is refused, or an empty text."""
-        life, hlc = name.ljust(8, b"-"), at_ms << 16
+        life = name.ljust(8, b"-")
+        hlc = at_ms << 16
         now_ms = at_ms if now_ms is None else now_ms
         try:
             self.book.check(self.keys.tag, life, hlc, now_ms, now_ms)
@@ -233,12 +235,14 @@ def test_hk10_a_predecessor_that_goes_on_fences_both() -> None:
 
 def test_hk10_a_plain_restart_is_never_fenced_however_often() -> None:
     lives = Lives()
-    at, before = NOW_MS, b""
+    at = NOW_MS
+    before = b""
     for number in range(500):
         name = b"life%04d" % number
         lives.start(name, before, at)
         assert lives.reason(name, at + 1) == ""
-        at, before = at + 2, name
+        at = at + 2
+        before = name
     assert lives.book.fenced == {}
 
 
@@ -342,7 +346,8 @@ def test_a_multiprocessing_child_finds_its_keys_erased() -> None:
 
 def test_hk10_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_other() -> None:
     mesh = Mesh()
-    book, tag = mesh.hub.opener.starts, mesh.edge.identity.tag
+    book = mesh.hub.opener.starts
+    tag = mesh.edge.identity.tag
     book.note(StartRecord.issue(mesh.edge.keys, CLUSTER, b"copy----", INCARNATION, (NOW_MS + 1) << 16), 0)
     mesh.clock.ms += 100
     raw = mesh.edge.seal().whole()
@@ -362,7 +367,8 @@ def test_a_node_that_begins_life_after_life_makes_a_reader_forget_only_its_own(
 ) -> None:
     monkeypatch.setattr("meshfold.security.replay.WINDOWS_MAX", 400)
     monkeypatch.setattr("meshfold.security.replay.WINDOWS_EACH_MAX", 100)
-    guard, honest = ReplayGuard(), (b"c", b"honest--", b"one-----")
+    guard = ReplayGuard()
+    honest = (b"c", b"honest--", b"one-----")
     guard.commit(honest, 7)
     for life in range(1000):
         guard.commit((b"c", b"restless", life.to_bytes(8, "big")), 1)

@@ -13,7 +13,8 @@ ROUTE = ("read", "logical", "edge", "vault", "secret", "meta")
 
 
 def test_a_store_takes_in_what_another_drew_and_has_it_after_a_restart(tmp_path: Path) -> None:
-    first, second = KeyStore.generate(tmp_path / "a"), KeyStore.empty(tmp_path / "b")
+    first = KeyStore.generate(tmp_path / "a")
+    second = KeyStore.empty(tmp_path / "b")
     first.draw_roots(1)
     first.draw_outside(ROUTE, 1)
     first.draw_members(1, 5)
@@ -25,7 +26,8 @@ def test_a_store_takes_in_what_another_drew_and_has_it_after_a_restart(tmp_path:
 
 
 def test_a_key_that_nobody_used_is_replaced_and_none_is_drawn_twice(tmp_path: Path) -> None:
-    first, second = KeyStore.generate(tmp_path / "a"), KeyStore.generate(tmp_path / "b")
+    first = KeyStore.generate(tmp_path / "a")
+    second = KeyStore.generate(tmp_path / "b")
     second.draw_outside(ROUTE, 1)
     before = second.stock()
     second.draw_roots(0)

@@ -80,7 +80,8 @@ def our_frame(case: dict[str, Any]) -> dict[str, Any]:
         depth = max(place for place in range(DEPTH + 1) if vector[place])
         one = Raise(address.tokens[:depth], vector[depth], NOW_MS, 0, above=tuple(vector[:depth]))
         epochs = epochs.with_raise(one, NOW_MS)
-    keyring._epochs, keyring.suite = epochs, case["suite"]
+    keyring._epochs = epochs
+    keyring.suite = case["suite"]
     for held in case["keys"]:
         keyring._slots[held["class"], tuple(held["path"]), tuple(held["epochs"])] = bytes.fromhex(held["key"])
     opened = opener_of(case, keyring, keys).open_events(case["form"], address, bytes.fromhex(case["input"]))
@@ -173,7 +174,8 @@ def our_start(case: dict[str, Any]) -> dict[str, Any]:
 
 def our_wrap(case: dict[str, Any]) -> dict[str, Any]:
     """WR1."""
-    cluster, node_pub = bytes.fromhex(case["cluster"]), bytes.fromhex(case["node_pub"])
+    cluster = bytes.fromhex(case["cluster"])
+    node_pub = bytes.fromhex(case["node_pub"])
     one = WrapRecord.parse(bytes.fromhex(case["input"]), cluster=cluster, node_pub=node_pub)
     return {"wrap_pub": one.wrap_pub.hex(), "counter": one.counter}
 
@@ -200,7 +202,8 @@ def our_enrolment(case: dict[str, Any]) -> dict[str, Any]:
 
 def our_channel(case: dict[str, Any]) -> dict[str, Any]:
     """Open a request, an answer or a reset."""
-    data, request = bytes.fromhex(case["input"]), bytes.fromhex(case.get("request", ""))
+    data = bytes.fromhex(case["input"])
+    request = bytes.fromhex(case.get("request", ""))
     if case["message"] == "reset":
         return {"unused_ms": open_reset(data, request, bytes.fromhex(case["answerer"]["node_pub"]))}
     asker, answerer = channel_sides(case)
@@ -259,7 +262,8 @@ def test_both_decoders_refuse_the_same_changes(form: str) -> None:
             place = rng.randrange(len(raw))
             bit = 1 << rng.randrange(8)
             altered = case | {"input": (raw[:place] + bytes([raw[place] ^ bit]) + raw[place + 1 :]).hex()}
-            ours, theirs = outcome(OURS[form], altered), outcome(DECODERS[form], altered)
+            ours = outcome(OURS[form], altered)
+            theirs = outcome(DECODERS[form], altered)
             where = f"{case['name']}, bit {bit} of byte {place}, seed {seed}: {ours} and {theirs}"
             assert "refused" in ours, where
             assert "refused" in theirs, where

@@ -58,7 +58,8 @@ class Attacker:
     def __init__(self, mesh: LocalMesh, hub: Node, edge: Node, seed: int) -> None:
         assert mesh.context is not None and mesh.context.authority_dir is not None
         self.rng = random.Random(seed)
-        self.hub, self.edge = hub, edge
+        self.hub = hub
+        self.edge = edge
         self.cluster = mesh.context.cluster
         authority = AuthorityFolder.open(mesh.context.authority_dir)
         now_ms = hub.session.runtime.clock.now_ms()
@@ -88,7 +89,8 @@ class Attacker:
     def _own_root(self) -> None:
         from meshfold.security import Authority, KeyTree
 
-        authority, tree = Authority.generate(self.cluster), KeyTree.generate(self.cluster)
+        authority = Authority.generate(self.cluster)
+        tree = KeyTree.generate(self.cluster)
         grant = authority.issue_grant(
             self.keys.node_pub,
             (Capability(Action.OWN, ">"),),
@@ -152,7 +154,8 @@ class Attacker:
         """A recorded frame on another route, class or site, its address tag made to fit half the time."""
         one = self.rng.choice(self.frames())
         here, there = (SECRET, OTHER) if SECRET.address in one.subject else (OTHER, SECRET)
-        subject, data = one.subject.replace(here.address, there.address), one.data
+        subject = one.subject.replace(here.address, there.address)
+        data = one.data
         if self.rng.random() < 0.5:
             data = data[:8] + there.tag + data[16:]
         return subject.replace("s-local", "s-elsewhere") if self.rng.random() < 0.3 else subject, data

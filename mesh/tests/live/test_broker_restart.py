@@ -39,7 +39,8 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
                 if number > (loop.time() - begun_s) * RATE_HZ:
                     await asyncio.sleep(POLL_S)
 
-        late, connect = asyncio.Event(), HardenedClient._connect_to_server
+        late = asyncio.Event()
+        connect = HardenedClient._connect_to_server
 
         async def panel_is_late(client: HardenedClient, server: object) -> None:
             if client.options["name"] == "panel":

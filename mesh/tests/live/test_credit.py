@@ -15,8 +15,10 @@ from meshfold.mesh.live.credit_sender import CreditSender
 from meshfold.mesh.protocol.records import Credit, decode, encode
 
 NUMBERS = route("edge", "pump", "count", schema=Schema.int())
-ME, LIFE = b"producer", b"incarnat"
-HUB, OTHER = b"the hub ", b"another "
+ME = b"producer"
+LIFE = b"incarnat"
+HUB = b"the hub "
+OTHER = b"another "
 
 
 def word(at: int, events: int | None, payload_bytes: int | None = None) -> Credit:
@@ -98,10 +100,15 @@ async def test_s7_over_a_wire_that_loses_both_ways_no_more_than_a_window_is_on_i
 
 async def wire(chance: random.Random) -> None:
     """One producer and one reader, the reader slow; every frame and word may be lost, heartbeats bring what is proven."""
-    source, sink, window = Graph(name="edge"), Graph(name="hub"), chance.randrange(1, 40)
-    tap, inlet, far = source.links.tap(NUMBERS), sink.links.inlet(NUMBERS), RemoteCredit()
+    source = Graph(name="edge")
+    sink = Graph(name="hub")
+    window = chance.randrange(1, 40)
+    tap = source.links.tap(NUMBERS)
+    inlet = sink.links.inlet(NUMBERS)
+    far = RemoteCredit()
     stream = sink.stream(NUMBERS, capacity=window, overflow="block")
-    producer, life = source.producer, source.incarnation
+    producer = source.producer
+    life = source.incarnation
 
     async def send(credit: Credit) -> None:
         if chance.random() < 0.7:
@@ -138,7 +145,8 @@ async def wire(chance: random.Random) -> None:
     assert seen == delivered
     inlet.expect(producer, life, sent_seq)
     (known,) = inlet.producers()
-    counters, last = known.counters, known.last
+    counters = known.counters
+    last = known.last
     # What went before the first frame or proof came is not this reader's.
     offered = 400 - inlet.attach_seq(producer, life) + 1
     assert (counters.offered, counters.unexplained, last) == (offered, 0, 400)

@@ -77,7 +77,8 @@ async def plain_client(mesh: LocalMesh, name: str, errors: list[Exception]) -> A
     async with node:
         login: Login = node.session.runtime.transport._login
     assert login.jwt is not None and login.sign is not None
-    jwt, sign = login.jwt, login.sign
+    jwt = login.jwt
+    sign = login.sign
 
     async def on_error(error: Exception) -> None:
         errors.append(error)

@@ -26,7 +26,9 @@ class Victim:
     """A reader of a sealed route, and somebody who may write raw bytes to its server."""
 
     def __init__(self, hub: Node, edge: Node, hostile: NatsTransport, seed: int) -> None:
-        self.hub, self.edge, self.hostile = hub, edge, hostile
+        self.hub = hub
+        self.edge = edge
+        self.hostile = hostile
         self.rng = random.Random(seed)
         self.seed = seed
         self.subject = hub.session.runtime.subjects.route("d", SECRET.addr).encode()
@@ -56,10 +58,8 @@ class Victim:
         """Each is counted once for that reason, nothing else moves, and traffic flows."""
         given = list(evils)
         assert len(given) >= VARIANTS
-        before, delivered = (
-            dict(self.hub.session.runtime.refusals.rejected),
-            self.hub.read(SECRET).counters["delivered"],
-        )
+        before = dict(self.hub.session.runtime.refusals.rejected)
+        delivered = self.hub.read(SECRET).counters["delivered"]
         for evil in given:
             await self.write(evil)
         await self.hostile.barrier()
@@ -158,7 +158,8 @@ async def test_hw07_headers_that_could_split_a_message_are_refused(mesh: LocalMe
         before = here.hostile.counters().get("sent", 0)
         bad: list[dict[str, str]] = []
         for _ in range(VARIANTS):
-            place, text = here.rng.randrange(8), "abcdefgh"
+            place = here.rng.randrange(8)
+            text = "abcdefgh"
             split = text[:place] + here.rng.choice(("\r", "\n", "\r\n")) + text[place:]
             bad += [{"Mf-Key": split}, {split: "value"}]
             bad.append(

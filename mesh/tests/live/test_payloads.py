@@ -157,7 +157,8 @@ async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, 
         event = await arrived(edge, hub, SCANS)
         with pytest.raises(WiringError, match="event loop"):
             hub.graph.payloads.open(event)
-        index, more = chunk_of(DATA[::-1], INDEX), False
+        index = chunk_of(DATA[::-1], INDEX)
+        more = False
 
         async def lie(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
             data = index if args["number"] == INDEX else chunk_of(DATA[::-1], args["number"])
@@ -201,7 +202,8 @@ async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: 
     mesh.grant("outsider", Capability(Action.META_READ | Action.PAYLOAD_OPEN, SCANS.address, slowly))
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA[:2000]))
-        event, began = await arrived(edge, outsider, SCANS), edge.session.loop.time()
+        event = await arrived(edge, outsider, SCANS)
+        began = edge.session.loop.time()
         assert (await outsider.graph.payloads.aopen(event)).data == DATA[:2000]
         assert edge.session.loop.time() - began >= 1.0
 
@@ -213,7 +215,8 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
         await edge.share(SCANS, grace=120.0).ready(WAIT_S)
         event = edge.graph.payloads.publish_file(SCANS, file)
         query = {"route": SCANS.address, "reference": event.payload_reference, "number": INDEX, "offset": 0}
-        owner, ask = edge.session.runtime.identity, hub.session.requester.ask
+        owner = edge.session.runtime.identity
+        ask = hub.session.requester.ask
         assert await ask(owner, "payload", query, WAIT_S)
 
         def ten_minutes_without_voters(limit_ms: int | None = None) -> bool:

@@ -244,7 +244,8 @@ async def test_a_value_that_is_fetched_after_a_loss_does_not_overtake_frames(mes
         bridge.pause()
         edge.graph.publish_many(STATE, [2, 3])
         await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 4)
-        catch_up, producer = bridge._catch_up, Producer(edge.graph.producer, edge.graph.incarnation)
+        catch_up = bridge._catch_up
+        producer = Producer(edge.graph.producer, edge.graph.incarnation)
         catch_up.lost(producer, 0)
         await until(lambda: catch_up.heartbeat(producer) or catch_up.complete(producer))
         bridge.unpause()

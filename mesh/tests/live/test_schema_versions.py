@@ -56,7 +56,8 @@ async def read(node: Node, r: Route[Any], count: int) -> list[Event[Any]]:
 
 
 async def test_m6_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh: LocalMesh) -> None:
-    old, new = thermo(V1), thermo(V2.accepts(V1, convert))
+    old = thermo(V1)
+    new = thermo(V2.accepts(V1, convert))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(old).ready(WAIT_S)
         bridge = await hub.read(new).ready(WAIT_S)
@@ -74,7 +75,8 @@ async def test_m6_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh
 
 
 async def test_an_event_its_upcaster_refuses_is_counted_and_the_others_go_on(mesh: LocalMesh) -> None:
-    old, new = thermo(V1), thermo(V2.accepts(V1, convert))
+    old = thermo(V1)
+    new = thermo(V2.accepts(V1, convert))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(old).ready(WAIT_S)
         await hub.read(new).ready(WAIT_S)

@@ -13,7 +13,8 @@ FLOW = route("edge", "line", "flow", schema=Schema.int())
 
 async def test_single_events_leave_within_publish_and_bursts_become_one_frame(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        bridge, seen = await edge.share(FLOW, express=True).ready(WAIT_S), list[int]()
+        bridge = await edge.share(FLOW, express=True).ready(WAIT_S)
+        seen = list[int]()
         hub.graph.observe(FLOW, lambda event: seen.append(event.seq))
         await hub.read(FLOW).ready(WAIT_S)
 

@@ -224,7 +224,8 @@ async def test_s7_whoever_may_not_read_a_route_cannot_hold_it_up(
         receiver = edge.session.bridges.outgoing[NUMBERS.address]._credit
         assert receiver is not None
         send = hub.session.bridges.incoming[NUMBERS.address]._send_credit
-        me, life = edge.session.runtime.identity.tag, edge.graph.incarnation
+        me = edge.session.runtime.identity.tag
+        life = edge.graph.incarnation
         # Of another life of the producer: nothing changes, nothing is refused.
         await send(Credit(me, bytes(8), 0, 0))
         await send(Credit(me, life, 0, 7))
@@ -355,7 +356,8 @@ async def test_s7_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
 async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -> None:
     async with joined(mesh) as (hub, edge):
         await edge.share(FRAMES).ready(WAIT_S)
-        runtime, seen = edge.session.runtime, list[Message]()
+        runtime = edge.session.runtime
+        seen = list[Message]()
         meant, other = (edge.session.bridges.outgoing[r.address]._credit for r in (NUMBERS, FRAMES))
         assert meant is not None and other is not None
         await meant.close()

@@ -79,7 +79,8 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
 async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(FLOW).ready(WAIT_S)
-        runtime, stranger = edge.session.runtime, hub.session.runtime.identity
+        runtime = edge.session.runtime
+        stranger = hub.session.runtime.identity
         unknown = Address.parse("write.logical.nobody.line.flow.request")
         with (
             mock.patch.object(runtime.book, "_grants", {}),

@@ -28,7 +28,8 @@ from waiting import until
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Where a thread with a running event loop waited for a disk."""
-    real, found = os.fsync, list[str]()
+    real = os.fsync
+    found = list[str]()
 
     def fsync(file: Any) -> None:
         with contextlib.suppress(RuntimeError):

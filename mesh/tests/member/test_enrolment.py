@@ -116,7 +116,8 @@ async def test_a_token_that_ended_is_refused_before_anything_is_sent(mesh: Mesh,
 
 
 async def test_a_folder_with_another_unfinished_join_is_kept(mesh: Mesh) -> None:
-    first, second = mesh.token("one"), mesh.token("two")
+    first = mesh.token("one")
+    second = mesh.token("two")
     mesh.broker.stop()
     mesh.broker.start()
     await mesh.join(first)
@@ -279,7 +280,8 @@ async def test_what_a_node_got_by_joining_is_given_again_before_it_ends_and_noth
     mesh: Mesh,
 ) -> None:
     joined = await mesh.join(mesh.token())
-    identity, (given,) = mesh.admitted[0], mesh.grants
+    identity = mesh.admitted[0]
+    (given,) = mesh.grants
     now_ms = mesh.clock.now()[0] // 1_000_000
     day_ms = 86_400_000
     lent = mesh.authority.issuer.issue_grant(
@@ -310,7 +312,8 @@ async def test_what_a_node_got_by_joining_is_given_again_before_it_ends_and_noth
 
 
 async def test_a_holder_of_a_token_keeps_nobody_else_from_joining(mesh: Mesh) -> None:
-    greedy, token = mesh.token("greedy"), mesh.token("gate")
+    greedy = mesh.token("greedy")
+    token = mesh.token("gate")
     client = mesh.broker.client("greedy", inbox_prefix=mesh.subjects.enrol_inbox(greedy.id))
     await client.connect()
     for _ in range(2 * REQUESTS_MAX):

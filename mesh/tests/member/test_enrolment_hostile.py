@@ -168,7 +168,8 @@ async def test_a_broker_that_owns_the_wire_cannot_join_nor_pass_for_the_mesh(
     mesh = Mesh(tmp_path, seed)
     await mesh.open()
     # Half of the tokens are a fleet's: they would let in another, and still only one that holds their secret.
-    own, token = another(mesh), mesh.token("edge-1", uses=1 + 2 * (seed % 2))
+    own = another(mesh)
+    token = mesh.token("edge-1", uses=1 + 2 * (seed % 2))
     mallory = await mesh.join(own, "mallory")
     wire: Any = OwnedWire(mesh, token, own, tmp_path / "rogue", seed)
     joined: MemberFolder | None = None
@@ -205,7 +206,8 @@ async def test_the_adversary_would_join_if_it_knew_the_secret(tmp_path: Path) ->
     """The tricks are made as a node makes its requests: with the right secret one of them gets in."""
     mesh = Mesh(tmp_path)
     await mesh.open()
-    own, token = another(mesh), mesh.token("edge-1")
+    own = another(mesh)
+    token = mesh.token("edge-1")
     await mesh.join(own, "mallory")
     wire = OwnedWire(mesh, token, own, tmp_path / "rogue", 1)
     body = new_body(wire._keys, token)

@@ -77,7 +77,8 @@ async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go
     async with mesh.node("edge") as edge, mesh.node("panel") as panel:
         with pytest.raises(ConfigError, match="15 s to 30 days"):
             edge.share(SECRET, grace=1)
-        secret, count = panel.read(SECRET), panel.read(COUNT)
+        secret = panel.read(SECRET)
+        count = panel.read(COUNT)
         for bridge in (edge.share(SECRET, grace=300), edge.share(COUNT), secret, count):
             await bridge.ready(WAIT_S)
         await hub.__aexit__(None, None, None)
@@ -94,7 +95,8 @@ async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go
 async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> None:
     async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
         await machines.join("edge")
-        end_s, edge = time.time() + 30 * 86_400 + 3600, machines.nodes["edge"].session.runtime
+        end_s = time.time() + 30 * 86_400 + 3600
+        edge = machines.nodes["edge"].session.runtime
         with pytest.raises(ConfigError):
             await operator.session.voter_client.ask("voter_grace", {"seconds": 31 * 86_400}, WAIT_S)
         await operator.session.voter_client.ask("voter_grace", {"seconds": 30 * 86_400}, WAIT_S)
@@ -112,7 +114,8 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
         bridge = await panel.read(COUNT).ready(WAIT_S)
         await until(lambda: edge.session.contacts.tags() and panel.session.contacts.tags())
         session = (edge if name == "edge" else panel).session
-        runtime, control = session.runtime, hub.session.voter.control
+        runtime = session.runtime
+        control = hub.session.voter.control
         for subscription in session.policy_sync.subscriptions:
             await subscription.close()
         monkeypatch.setattr(session.voter_client, "_ask_one", lambda *_: asyncio.Event().wait())

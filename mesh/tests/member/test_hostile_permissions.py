@@ -108,7 +108,8 @@ async def test_hg24_nobody_hears_the_inboxes_of_others(mesh: LocalMesh) -> None:
 
 async def test_hg25_a_login_of_another_key_or_past_its_end_is_refused(mesh: LocalMesh) -> None:
     assert mesh.context is not None
-    key, signer = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()
+    key = Ed25519PrivateKey.generate()
+    signer = Ed25519PrivateKey.generate()
     open_to_all = Permissions(pub=(">",), sub=(">",), allow_responses=True)
     for life_s in (600, -600):
         token = mint_user(

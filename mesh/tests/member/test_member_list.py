@@ -21,7 +21,9 @@ def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.member.member_list.PAGE_MAX", 3)
-    chance, voters, copy = random.Random(1), (MemberList(), MemberList()), MemberList()
+    chance = random.Random(1)
+    voters = (MemberList(), MemberList())
+    copy = MemberList()
     sent: list[Changes] = []
     for step in range(2000):
         voter = voters[chance.random() < 0.1]
@@ -36,7 +38,9 @@ def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
 
 async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
-        runtime, records, queries = panel.session.runtime, list[bytes](), list[dict[str, Any]]()
+        runtime = panel.session.runtime
+        records = list[bytes]()
+        queries = list[dict[str, Any]]()
 
         async def ask(args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
             queries.append(args)
@@ -72,7 +76,8 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
 async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    waits, changes = asyncio.Event(), asyncio.Event()
+    waits = asyncio.Event()
+    changes = asyncio.Event()
 
     async def changed(*_: object) -> None:
         waits.set()

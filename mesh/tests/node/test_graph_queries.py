@@ -71,7 +71,8 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        request_listener, begun = hub.session.responder._listener, 0
+        request_listener = hub.session.responder._listener
+        begun = 0
         monkeypatch.setattr(request_listener, "_jobs_each_max", 4)
         monkeypatch.setattr(request_listener, "_jobs_max", 8)
         go_on = asyncio.Event()
@@ -102,7 +103,8 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
 
 async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        answered, usual = asyncio.Event(), hub.session.responder._handler("status")
+        answered = asyncio.Event()
+        usual = hub.session.responder._handler("status")
 
         async def answer(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
             problems = ["later" if answered.is_set() else "earlier"]

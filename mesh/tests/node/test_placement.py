@@ -73,7 +73,8 @@ class Placed:
         capacity: int = 4096,
         kind: type[NodePlacement] = NodePlacement,
     ) -> None:
-        self.name, self.nodes = name, nodes
+        self.name = name
+        self.nodes = nodes
         self.placements = [
             kind(node, contract=contract, capacity=capacity, keep_bytes=32 << 20) for node in nodes
         ]
@@ -110,7 +111,8 @@ class Placed:
             self.net_of(port).publish(f"{self.name}.{port}", value)
 
     def results(self, port: str) -> list[Any]:
-        net, found = self.net_of(port), list[Any]()
+        net = self.net_of(port)
+        found = list[Any]()
         self.observers.enter_context(
             net.graph.observe(
                 net.route(f"{self.name}.{port}"), lambda event: found.append(event.value), replay_latest=False
@@ -131,7 +133,8 @@ def eventually(condition: Callable[[], object], what: object = "") -> None:
 
 
 class Count(Actor):
-    in_, out = In(int, capacity=4), Out(tuple[int, int])
+    in_ = In(int, capacity=4)
+    out = Out(tuple[int, int])
     runs = "thread"
 
     @dataclass
@@ -178,7 +181,8 @@ def test_r44_r45_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow:
 
 def test_r45_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_nothing(nodes: Nodes) -> None:
     with closing(Placed(nodes, "late", chain())) as placed:
-        found, (writer, reader) = placed.results("b.out"), placed.nets
+        found = placed.results("b.out")
+        (writer, reader) = placed.nets
         writer.start()
         for turn in range(4):
             placed.publish("a.in", *range(turn * 200, turn * 200 + 200))
@@ -193,7 +197,9 @@ def test_r45_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_no
 
 def test_r45_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
     class Pair(Actor):
-        in_, other, out = In(int, capacity=1), In(int, capacity=1), Out(int)
+        in_ = In(int, capacity=1)
+        other = In(int, capacity=1)
+        out = Out(int)
         wait = "zip"
 
         def run(self, tick: Tick[Any]) -> None:
@@ -219,7 +225,8 @@ def test_r45_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Node
 def test_r15_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes) -> None:
     with closing(Placed(nodes, "slow", chain(), capacity=8)) as placed:
         writer, reader = placed.nets
-        sent, found = placed.results("a.out"), placed.results("b.out")
+        sent = placed.results("a.out")
+        found = placed.results("b.out")
         placed.publish("a.in", *range(100))
         writer.start()
         with reader.graph.stream(reader.route("slow.b.in"), capacity=5, overflow="block"):
@@ -326,7 +333,8 @@ def test_r40_r41_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left
     data = random.Random(1).randbytes(1_000_000)
 
     class Write(Actor):
-        endless, out = In(bool), Out(ByteStream)
+        endless = In(bool)
+        out = Out(ByteStream)
 
         def run(self, tick: Tick[Any]) -> None:
             assert tick.credit(self.out) <= 64
@@ -365,7 +373,8 @@ class Keeping(NodePlacement):
 
 
 def check_seed(placed: Placed, homes: list[str], seed: int) -> None:
-    chance, inner = random.Random(seed), Network(Graph(), "inner")
+    chance = random.Random(seed)
+    inner = Network(Graph(), "inner")
     shapes = shapes_of(chance)
     build(inner, shapes, chance, ["inline", "thread", "loop"], homes)
     placed.use(inner)
@@ -399,7 +408,8 @@ def check_series(nodes: Nodes, series: int) -> None:
     homes = chance.sample(["edge", "desk"], 2) + chance.choices(["edge", "desk"], k=5)
     # A stored series takes five times as long, so a long run has fewer of them.
     stored = series % 4 != 0 if SERIES < 100 else series % 10 == 1
-    contract, capacity = "effectively_once" if stored else "at_most_once", 16 if series % 20 == 1 else 4096
+    contract = "effectively_once" if stored else "at_most_once"
+    capacity = 16 if series % 20 == 1 else 4096
     with closing(Placed(nodes, f"series{series}", chain(), contract, capacity, Keeping)) as placed:
         try:
             for seed in range(series * SERIES, (series + 1) * SERIES):

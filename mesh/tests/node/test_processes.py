@@ -142,7 +142,8 @@ async def test_a_voter_waits_for_its_server_and_any_node_as_long_as_it_is_told(m
         await mesh.node("edge").__aenter__()
     with pytest.raises(TransportClosed):
         await Node.open("hub", context=mesh.context.path, wait=0.01).__aenter__()
-    hub, edge = mesh.node("hub"), Node.open("edge", context=mesh.context.path, wait=WAIT_S)
+    hub = mesh.node("hub")
+    edge = Node.open("edge", context=mesh.context.path, wait=WAIT_S)
     starting = asyncio.gather(hub.__aenter__(), edge.__aenter__())
     done, _ = await asyncio.wait({starting}, timeout=0.5)
     assert not done
@@ -201,7 +202,8 @@ async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_que
 ) -> None:
     monkeypatch.setattr(credentials, "KEYS_ASK_S", 0.05)
     async with mesh.node("hub") as hub:
-        answer, asked = hub.session.responder._handlers["keys"], 0
+        answer = hub.session.responder._handlers["keys"]
+        asked = 0
 
         async def slowly(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
             nonlocal asked

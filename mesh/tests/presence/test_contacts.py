@@ -48,7 +48,8 @@ async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mes
 
 async def test_the_server_lets_nobody_but_voters_hear_the_heartbeats_of_others(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
-        subjects, theirs = panel.session.runtime.subjects, edge.session.runtime.identity.tag
+        subjects = panel.session.runtime.subjects
+        theirs = edge.session.runtime.identity.tag
         for subject in (
             subjects.every("h"),
             subjects.beats,
@@ -142,7 +143,8 @@ async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_t
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         await hub.share(pulse).ready(WAIT_S)
         await panel.read(pulse).ready(WAIT_S)
-        directory, theirs = panel.session.runtime.directory, hub.session.runtime.identity.tag
+        directory = panel.session.runtime.directory
+        theirs = hub.session.runtime.identity.tag
         counter = hub.session.heartbeats._counter
         while (last := directory.last(theirs)) is None or last.counter < counter + 3:
             assert last is None or [one.address for one in last.routes] == [pulse.address]
@@ -167,7 +169,8 @@ async def test_a_quiet_route_skips_heartbeats_until_a_reader_limits_its_producer
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(LEVEL).ready(WAIT_S)
         await panel.read(LEVEL).ready(WAIT_S)
-        bridges, producer = panel.session.bridges, Producer(edge.graph.producer, edge.graph.incarnation)
+        bridges = panel.session.bridges
+        producer = Producer(edge.graph.producer, edge.graph.incarnation)
         bridge = bridges.incoming[LEVEL.address]
         monkeypatch.setattr(bridge, "on_checkpoint", spy := Mock(wraps=bridge.on_checkpoint))
 

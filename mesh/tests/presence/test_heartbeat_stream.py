@@ -32,14 +32,17 @@ def heartbeat(counter: int, *counts: int) -> Heartbeat:
 def test_a_reader_has_the_whole_heartbeat_or_knows_that_it_has_not(
     steps: list[tuple[tuple[int, ...], bool]],
 ) -> None:
-    writer, reader, missed = StreamWriter(), StreamReader(heartbeat(0), 0), False
+    writer = StreamWriter()
+    reader = StreamReader(heartbeat(0), 0)
+    missed = False
     for counter, (counts, lost) in enumerate(steps, 1):
         short = writer.shorten(heartbeat(counter, *counts), 0, 0)
         if lost:
             missed |= not isinstance(short, bytes)
             continue
         if not isinstance(short, bytes) and not short.base:
-            reader, missed = StreamReader(short, 0), False
+            reader = StreamReader(short, 0)
+            missed = False
         else:
             follows = (
                 reader.take_pulse(short, 0) if isinstance(short, bytes) else reader.take_changes(short, 0)
@@ -89,8 +92,11 @@ async def test_a_broker_cannot_fill_the_memory_with_heartbeats_on_invented_subje
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        receiver, moved = hub.session.heartbeat_receiver, list[str]()
-        on_signed, heartbeats, sender = receiver._on_signed, edge.session.heartbeats, edge.id
+        receiver = hub.session.heartbeat_receiver
+        moved = list[str]()
+        on_signed = receiver._on_signed
+        heartbeats = edge.session.heartbeats
+        sender = edge.id
 
         def broker(message: Message) -> None:
             if sender in message.subject:

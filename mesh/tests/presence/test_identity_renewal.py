@@ -107,7 +107,8 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
 async def let_grants_end(mesh: LocalMesh, hub: Node, folder: MemberFolder) -> str:
     """Let what a node got by joining have ended an hour ago, at the voter and in its folder; returns the grant's id."""
     assert hub.session.voter.control is not None
-    log, (given,) = hub.session.voter.control.log, folder.enrolment().grants
+    log = hub.session.voter.control.log
+    (given,) = folder.enrolment().grants
     old = authority_of(mesh).issuer.issue_grant(
         given.subject_pub,
         given.capabilities,
@@ -159,7 +160,8 @@ async def test_write_requests_and_their_answers_carry_the_renewed_identity(
 ) -> None:
     pump = route("guest", "pump", "speed", schema=Schema.float(), plane="write", variant="request")
     async with mesh.node("hub"), mesh.node("edge"):
-        asking, owning = (int(Action.WRITE_REQUEST), LAMP.request.address), (int(Action.OWN), pump.address)
+        asking = (int(Action.WRITE_REQUEST), LAMP.request.address)
+        owning = (int(Action.OWN), pump.address)
         folder = await joined(mesh, tmp_path / "guest", asking, owning)
     old = age(mesh, folder.path)
     seen: dict[bytes, set[bytes]] = {}

@@ -24,7 +24,8 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
 ) -> None:
     async with writing(mesh) as (edge, panel, shadow):
         shadow.device(lambda value: value)
-        owner, request = edge.session.runtime, panel.session.runtime.transport.request
+        owner = edge.session.runtime
+        request = panel.session.runtime.transport.request
         ways: list[str] = []
         twice = False
 
@@ -58,7 +59,8 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
 async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    passed_s, in_loop = [0.0], list[bool]()
+    passed_s = [0.0]
+    in_loop = list[bool]()
     monkeypatch.setattr("meshfold.mesh.rpc.write_server.perf_counter", lambda: sum(passed_s))
 
     def device(takes_s: float) -> float:
@@ -85,7 +87,8 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
         shadow.device(lambda value: value)
         for _ in range(earlier):
             await panel.request(LAMP.request, 0.5, timeout=WAIT_S)
-        subscribe, request = edge.session.runtime.transport.subscribe, panel.session.runtime.transport.request
+        subscribe = edge.session.runtime.transport.subscribe
+        request = panel.session.runtime.transport.request
         handlers: list[MessageHandler] = []
 
         async def noting(subject: str, handler: MessageHandler) -> Subscribed:

@@ -106,7 +106,8 @@ async def test_members_go_on_while_the_clock_of_their_voter_is_wrong(
     start_with(monkeypatch, (3600,))
     async with mesh.node("hub"), mesh.node("edge") as edge:
         # What it tells everyone is refused; asked, it says that the policy is still the same.
-        keeper, before = edge.session.runtime.policy, edge.session.runtime.refusals.rejected["clock"]
+        keeper = edge.session.runtime.policy
+        before = edge.session.runtime.refusals.rejected["clock"]
         await until(lambda: edge.session.runtime.refusals.rejected["clock"] > before + 3)
         heard_ms = keeper._heard_ms
         assert heard_ms is not None

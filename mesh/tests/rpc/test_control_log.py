@@ -62,7 +62,8 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         voters = edge.session.voter_client
-        ask, lost = voters.ask, [2]
+        ask = voters.ask
+        lost = [2]
 
         async def lossy(
             command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None

@@ -179,7 +179,8 @@ async def stopped_outside(pid: int, fence: Path) -> None:
 async def test_a_holder_that_stood_still_writes_nothing_behind_its_successor(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
-    fence, sink = tmp_path / "fence", tmp_path / "sink"
+    fence = tmp_path / "fence"
+    sink = tmp_path / "sink"
     async with mesh.node("hub") as hub:
         assert mesh.context is not None
         process = await asyncio.create_subprocess_exec(

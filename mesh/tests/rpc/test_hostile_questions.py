@@ -42,7 +42,8 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
 
 async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder, mesh.node("edge") as edge:
-        subjects, victim = hub.session.runtime.subjects, edge.session.runtime.identity.tag
+        subjects = hub.session.runtime.subjects
+        victim = edge.session.runtime.identity.tag
         heard: list[str] = []
         listener = wide_open(mesh)
         await listener.connect()
@@ -62,7 +63,8 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
 
 async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("leaver") as leaver:
-        runtime, identity = leaver.session.runtime, hub.session.runtime.identity
+        runtime = leaver.session.runtime
+        identity = hub.session.runtime.identity
         own = runtime.transport
         other = wide_open(mesh)
         other._inbox_prefix = leaver.session.runtime.subjects.inbox(leaver.session.runtime.identity.tag)
@@ -94,7 +96,8 @@ async def test_no_election_has_the_name_of_the_voters_group(mesh: LocalMesh) -> 
 
 async def test_large_heartbeats_are_read_up_to_an_allowance(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
-        liar, size = Liar(intruder), 800_000
+        liar = Liar(intruder)
+        size = 800_000
         hub.session.heartbeat_receiver._read_bytes = Allowance(5 * size // 2, 1)
         before = hub.session.runtime.refusals.rejected["limit"]
         for _ in range(4):

@@ -177,12 +177,14 @@ async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(PRESSURE).ready(WAIT_S)
         async with mesh.node("intruder") as intruder:
-            beats, victim = intruder.session.heartbeats, panel.session
+            beats = intruder.session.heartbeats
+            victim = panel.session
             claim = structs.replace(
                 intruder.session.heartbeats._compose(10**6, False), routes=[checkpoint(false)]
             )
             heard: list[int] = []
-            true, tag = victim.heartbeat_receiver.apply, victim.runtime.identity.tag
+            true = victim.heartbeat_receiver.apply
+            tag = victim.runtime.identity.tag
 
             def note(sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
                 true(sender, incarnation, heartbeat)

@@ -254,7 +254,8 @@ async def test_a_token_that_the_writer_did_not_win_writes_nothing_and_locks_nobo
                 ).allowed
             )
         )
-        true, others = await led(panel, "valves"), await led(edge, "valves")
+        true = await led(panel, "valves")
+        others = await led(edge, "valves")
         made_up = (
             Token("valves", others.number + 1000),
             Token("valves", 2**64),

@@ -35,7 +35,8 @@ SEEDS = [
 
 
 def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
-    rng, down = sim.rng, 0
+    rng = sim.rng
+    down = 0
     sim.disorder = 0.03
     for _ in range(steps):
         down = rng.choice((2, 40, steps // 8)) if not down and rng.random() < 0.01 else max(0, down - 1)
@@ -160,7 +161,8 @@ def test_a_relay_reads_and_alters_nothing_in_10000_attempts() -> None:
             sim.step()
             for _ in range(50):
                 # The last messages have not arrived yet.
-                real, other = rng.choice(sim.seen[-4:]), rng.choice(sim.seen)
+                real = rng.choice(sim.seen[-4:])
+                other = rng.choice(sim.seen)
                 forged = forge(rng, real, other)
                 victim = rng.choice(sim.ends)
                 before = sum(victim.journal.totals.rejected.values())
@@ -176,7 +178,9 @@ def test_the_secret_of_a_used_token_does_not_replace_the_other_end() -> None:
     with closing(Simulation(0, Rules())) as sim, closing(Simulation(1, Rules())) as thieves:
         sim.a.publish("x")
         thief: End = thieves.a
-        thief.peer, ends, sim.ends = sim.a.card, sim.ends, (sim.a, thief)
+        thief.peer = sim.a.card
+        ends = sim.ends
+        sim.ends = (sim.a, thief)
         sim.step(50)
         sim.ends = ends
         assert not thief.stored and sim.a.journal.totals.rejected["member"]
@@ -187,7 +191,8 @@ def test_impossible_checkpoints_of_the_other_end_are_refused() -> None:
     with closing(Simulation(0, Rules())) as sim:
         sim.settle()
         sim.a.journal.totals.rejected.clear()
-        huge, tunnel = Offer(bytes(8), 1, "x", False, Mark(2**62), Mark()), sim.b.tunnel
+        huge = Offer(bytes(8), 1, "x", False, Mark(2**62), Mark())
+        tunnel = sim.b.tunnel
         for message in (
             Receipt(bytes(8), 1, Mark()),
             Signed(b"short"),
@@ -221,7 +226,8 @@ def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it
             assert all(len(lane.early.ranges) < RANGES_MAX for lane in sim.b.journal.lanes)
         sim.step(200)
         sim.settle()
-        stored, lane = sim.b.stored["x"], sim.b.journal.incoming["x"]
+        stored = sim.b.stored["x"]
+        lane = sim.b.journal.incoming["x"]
         assert 200 < len(set(stored)) == len(stored) == 750 - lane.missed // 10
         assert (lane.early, lane.early_events, lane.early_bytes) == (Seen(), 0, 0)
 
@@ -271,7 +277,8 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(
     with closing(Simulation(0, Rules())) as sim:
         sim.a.publish("x")
         sim.settle()
-        sim.size_max, journal = size_max, sim.b.journal
+        sim.size_max = size_max
+        journal = sim.b.journal
         sim.a.publish("x")
         sim.step(50)
         assert journal.totals.sender_behind
@@ -284,7 +291,9 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(
 @pytest.mark.parametrize("seed", SEEDS)
 def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
     with closing(Simulation(seed, Rules(newest_first=(">",), budget=Budget(2500, 1)))) as sim:
-        sim.loss, sim.disorder, sim.a.run_length = 0.1, 0.03, 5
+        sim.loss = 0.1
+        sim.disorder = 0.03
+        sim.a.run_length = 5
         for _ in range(50):
             for _ in range(4):
                 sim.a.publish("x")
@@ -293,7 +302,8 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
             sim.step()
         sim.step(100)
         sim.settle()
-        numbers, incomplete = [sim.a.published["x"].index(one) for one in sim.b.stored["x"]], set[int]()
+        numbers = [sim.a.published["x"].index(one) for one in sim.b.stored["x"]]
+        incomplete = set[int]()
         assert numbers != sorted(numbers) == list(range(200))
         for run, chunk in (divmod(number, 5) for number in numbers):
             assert (run in incomplete) == (chunk > 0)
@@ -305,7 +315,9 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
     with closing(Simulation(seed, Rules(newest_first=(">",), keep_s=20))) as sim:
-        rng, victim, tunnel = sim.rng, sim.a, sim.b.tunnel
+        rng = sim.rng
+        victim = sim.a
+        tunnel = sim.b.tunnel
         victim.publish("x")
         sim.settle()
 
@@ -316,7 +328,8 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
             return Mark(number(), number(), number())
 
         for serial in range(1, 200):
-            ours, theirs = victim.journal.outgoing["x"], bytes([serial // 20] * 8)
+            ours = victim.journal.outgoing["x"]
+            theirs = bytes([serial // 20] * 8)
             early = tuple((number(), number()) for _ in range(rng.randrange(3)))
             asked = victim.endpoint._senders["x"]._serial
             checkpoints = (

@@ -56,7 +56,8 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         bergen.node("edge") as reader,
         bergen.node("operator") as operator,
     ):
-        events, shared = collect(reader), edge.share(COUNTS, contract="at_least_once")
+        events = collect(reader)
+        shared = edge.share(COUNTS, contract="at_least_once")
         await reader.share(COUNTS).ready(WAIT_S)
         reader.read(COUNTS, site="oslo")
         await store(edge, shared, [SECRET])
@@ -75,7 +76,8 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
 
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
         async with bergen.node("outsider") as spy:
-            got, bridge = collect(spy), spy.read(COUNTS, site="oslo")
+            got = collect(spy)
+            bridge = spy.read(COUNTS, site="oslo")
             await eventually(lambda: got)
             await operator.query("grant_revoke", node="hub", id=granted.hash.hex(), timeout=WAIT_S)
             await eventually(lambda: bridge.state != "ready")
@@ -98,7 +100,9 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
 async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_third(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, lies, answer = dict[str, SiteQueries](), list[bytes](), SiteQueries._answer
+    made = dict[str, SiteQueries]()
+    lies = list[bytes]()
+    answer = SiteQueries._answer
 
     async def lie(queries: SiteQueries, ask: Ask) -> bytes:
         made[queries._site] = queries

@@ -103,8 +103,10 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
         oslo.node("edge") as edge,
         bergen.node("reader") as reader,
     ):
-        shared, folder = edge.share(COUNTS, contract="at_least_once"), folder_of(oslo, bergen)
-        events, bridge = collect(reader), reader.read(COUNTS, site="oslo")
+        shared = edge.share(COUNTS, contract="at_least_once")
+        folder = folder_of(oslo, bergen)
+        events = collect(reader)
+        bridge = reader.read(COUNTS, site="oslo")
         async with end(oslo, bergen):
             async with end(bergen, oslo, address):
                 await store(edge, shared, [1])
@@ -124,7 +126,9 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
-    relay, right, wrong = NatsBroker(tmp_path / "nats"), ("mflink.>",), ("other.>",)
+    relay = NatsBroker(tmp_path / "nats")
+    right = ("mflink.>",)
+    wrong = ("other.>",)
 
     async def reports(login: Login | None, problem: str) -> None:
         async with end(oslo, bergen, login=login):
@@ -153,7 +157,8 @@ async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
         asyncio.TaskGroup() as tasks,
     ):
         await plant.join("link-bergen", "edge")
-        context, edge = plant.context("link-bergen"), plant.nodes["edge"]
+        context = plant.context("link-bergen")
+        edge = plant.nodes["edge"]
         assert bergen.context is not None
         folder = sites.join(bergen.context, sites.invite(context, "bergen", relay, RULES, name="oslo"), RULES)
         async with bergen.node("link-oslo") as theirs, bergen.node("edge") as producer:
@@ -189,7 +194,8 @@ async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
         assert oslo.context is not None
         sites.invite(oslo.context, "bergen", "nats://127.0.0.1:1", RULES)
         async with oslo.node("link-bergen") as link, oslo.node("operator") as operator:
-            book, tag = link.session.runtime.book, bytes.fromhex(link.id)
+            book = link.session.runtime.book
+            tag = bytes.fromhex(link.id)
             await eventually(lambda: sum(map(is_link_grant, book.grants_of(tag))) == 2)
             first, renewed = sorted(
                 filter(is_link_grant, book.grants_of(tag)), key=lambda one: one.not_after_ms
@@ -226,7 +232,8 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Intervals are counted, not timed. The first one may have begun before the loss."""
-    losses, check = list[int](), Importer.check
+    losses = list[int]()
+    check = Importer.check
 
     def once_in_each_interval(importer: Importer, asked: list[tuple[int, bytes]], found: Checked) -> None:
         check(importer, asked, found)
@@ -285,7 +292,8 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
     ):
         bergen = stack.enter_context(LocalMesh(tmp_path / "bergen", name="bergen"))
         connect(oslo, bergen, relay)
-        shared, backup = edge.share(COUNTS, contract="at_least_once"), tmp_path / "backup"
+        shared = edge.share(COUNTS, contract="at_least_once")
+        backup = tmp_path / "backup"
 
         def restore(folder: Path) -> None:
             shutil.rmtree(folder)
@@ -313,7 +321,8 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
     tmp_path: Path, relay: str
 ) -> None:
     """The attacker sees every message and file of the three servers, and writes to every subject and into both streams."""
-    rng, forged = random.Random(0), set[bytes]()
+    rng = random.Random(0)
+    forged = set[bytes]()
     async with pair(tmp_path, relay) as meshes, contextlib.AsyncExitStack() as stack:
         clients = [
             NatsTransport(relay, name="attacker", inbox_prefix="attacker"),
@@ -345,7 +354,8 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
                 for some in seen
             ]
             for number in range(2000 * attack):
-                target, second = rng.choice(real[number % 3]), rng.choice(rng.choice(real))
+                target = rng.choice(real[number % 3])
+                second = rng.choice(rng.choice(real))
                 forged.add(data := forge(rng, target.data, second.data))
                 await clients[number % 3].publish(target.subject, data, headers=target.headers)
                 await asyncio.sleep(0)

@@ -69,7 +69,8 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         oslo.node("edge") as edge,
         bergen.node("edge") as theirs,
     ):
-        sent, shared = collect(edge), edge.share(COUNTS, contract="at_least_once")
+        sent = collect(edge)
+        shared = edge.share(COUNTS, contract="at_least_once")
         await store(edge, shared, range(100), key="a")
         await store(edge, edge.share(PRIVATE, contract="at_least_once"), [1])
         await store(theirs, theirs.share(COUNTS, contract="at_least_once"), [-1])
@@ -115,7 +116,8 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         oslo.node("edge") as edge,
         oslo.node("operator") as operator,
     ):
-        blobs, latest = [os.urandom(3_000_000), b"small"], edge.share(COUNTS, contract="latest")
+        blobs = [os.urandom(3_000_000), b"small"]
+        latest = edge.share(COUNTS, contract="latest")
         await store(edge, edge.share(BLOBS, contract="at_least_once"), blobs)
         await store(edge, latest, [1, 2], key="a")
         await store(edge, latest, [3], key="b")
@@ -137,7 +139,8 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
 async def test_newest_first_sends_large_events_backwards_and_skips_replaced_values(
     tmp_path: Path, relay: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    closed, close = list[str](), Collector.close
+    closed = list[str]()
+    close = Collector.close
 
     async def note_and_close(collector: Collector) -> None:
         if collector.caught_up:
@@ -154,7 +157,8 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
     monkeypatch.setattr(Collector, "close", note_and_close)
     rules = Rules(RULES.routes, interval_s=0.2, keep_bytes=2**24, newest_first=(">",))
     state = route("edge", "line", "state", schema=Schema.bytes())
-    blobs, last = [os.urandom(2**20) for _ in range(6)], os.urandom(100_000)
+    blobs = [os.urandom(2**20) for _ in range(6)]
+    last = os.urandom(100_000)
     async with pair(tmp_path, relay, rules) as (oslo, bergen), oslo.node("edge") as edge, end(oslo, bergen):
         await meet(oslo, bergen)
         await store(edge, latest := edge.share(state, contract="latest"), [b"first"])
@@ -270,11 +274,9 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
         forged = [Parcel(1, one, real.frames) for one in flips(real.voucher)]
         forged += [Parcel(1, real.voucher, one) for one in flips(real.frames)]
         async with bergen.node("link-oslo") as link:
-            log, mirror, card = (
-                link.session.durable.log,
-                mirror_of(COUNTS.addr, "oslo"),
-                folder.read().ours.fingerprint,
-            )
+            log = link.session.durable.log
+            mirror = mirror_of(COUNTS.addr, "oslo")
+            card = folder.read().ours.fingerprint
             await log.declare(mirror, "at_least_once", Retention())
             for number, parcel in enumerate(forged, 1):
                 with contextlib.suppress(FrameRejected):
@@ -291,7 +293,8 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
 @pytest.mark.slow
 async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, relay: str) -> None:
     async with site(tmp_path, "oslo") as oslo, site(tmp_path, "bergen") as bergen, oslo.node("edge") as edge:
-        token, shared = str(tmp_path / "token"), edge.share(COUNTS, contract="at_least_once")
+        token = str(tmp_path / "token")
+        shared = edge.share(COUNTS, contract="at_least_once")
         invited = await command(
             oslo, "invite", "bergen", "--relay", relay, "--route", "edge/>", "--out", token
         )
@@ -377,7 +380,8 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         end(oslo, bergen) as sending,
         end(bergen, oslo) as receiving,
     ):
-        shared, mirror = edge.share(COUNTS, contract="at_least_once"), mirror_of(COUNTS.addr, "oslo")
+        shared = edge.share(COUNTS, contract="at_least_once")
+        mirror = mirror_of(COUNTS.addr, "oslo")
         await store(edge, shared, [1, 2], key="a")
         await shared.reached("replicated", WAIT_S)
         assert sorted(values(await arrivals(bergen, 2))) == [1, 2]
@@ -387,8 +391,11 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         with pytest.raises(WiringError, match="no route"):
             await sending.query("replay", node="edge", route=COUNTS.text, timeout=WAIT_S)
 
-        settings, vouchers = folder_of(oslo, bergen).read(), Vouchers(sending.session.voter_client)
-        theirs, keys, producer = settings.their_voters, sending.session.runtime.keys, bytes.fromhex(edge.id)
+        settings = folder_of(oslo, bergen).read()
+        vouchers = Vouchers(sending.session.voter_client)
+        theirs = settings.their_voters
+        keys = sending.session.runtime.keys
+        producer = bytes.fromhex(edge.id)
         for query in (
             Vouch(Recipient.sign(bytes(32), keys.wrap_pub, "oslo"), COUNTS.address, producer),
             Vouch(settings.our_voters, COUNTS.address, producer),
@@ -436,10 +443,8 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
                 last = await stack.enter_async_context(end(one, other))
                 folders.append(folder_of(one, other))
         edge = await stack.enter_async_context(oslo.node("edge"))
-        shared, pinned = (
-            edge.share(COUNTS, contract="at_least_once"),
-            f"oslo@{folders[0].read().ours.fingerprint}",
-        )
+        shared = edge.share(COUNTS, contract="at_least_once")
+        pinned = f"oslo@{folders[0].read().ours.fingerprint}"
         events = collect(edge)
         for number in range(3):
             await store(edge, shared, [number])
@@ -476,7 +481,8 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         edge.share(COUNTS, contract="at_least_once")
         secret = edge.graph.publish(PRIVATE, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
         order = office.graph.publish(route("office", "line", "order", schema=Schema.int()), 0)
-        unsent, events = edge.graph.publish(BLOBS, b"", parents=[secret, order.id]), collect(office)
+        unsent = edge.graph.publish(BLOBS, b"", parents=[secret, order.id])
+        events = collect(office)
         edge.graph.publish(COUNTS, 2, parents=[unsent])
         office.read(COUNTS, site="oslo")
         await eventually(lambda: events)

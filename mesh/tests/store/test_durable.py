@@ -38,7 +38,8 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
         await store(edge, shared, range(5000))
         with pytest.raises(TransportTimeout, match="no named reader"):
             await shared.reached("stored", 0.05)
-        stream, live = reader.graph.stream(COUNTS, capacity=64, overflow="block"), collect(hub)
+        stream = reader.graph.stream(COUNTS, capacity=64, overflow="block")
+        live = collect(hub)
         reader.read(COUNTS, name="billing")
         await hub.read(COUNTS).ready(WAIT_S)
         for number in range(5100):
@@ -110,7 +111,8 @@ async def test_latest_has_the_values_of_all_runs_while_the_owner_is_away(mesh: L
 async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as old, mesh.node("operator") as operator:
         await grant(mesh, operator, "spare", Action.OWN)
-        seen, reader = collect(hub), hub.read(COUNTS, contract="latest")
+        seen = collect(hub)
+        reader = hub.read(COUNTS, contract="latest")
         await reader.ready(WAIT_S)
         async with old.election("line").lead() as lease:
             stale = old.share(COUNTS, contract="latest", token=lease.token)
@@ -141,7 +143,8 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
 async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: LocalMesh) -> None:
     origin = Origin.logical(b"job", bytes(8))
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        log, position = edge.session.durable.log, Position()
+        log = edge.session.durable.log
+        position = Position()
         for r in (COUNTS, BLOBS):
             await log.declare(r, "effectively_once", Retention())
         rounds: tuple[list[tuple[Any, int]], ...] = (
@@ -176,7 +179,8 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
 @pytest.mark.slow
 async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        log, tap = edge.session.durable.log, edge.graph.links.tap(COUNTS)
+        log = edge.session.durable.log
+        tap = edge.graph.links.tap(COUNTS)
         await log.declare(COUNTS, "at_least_once", Retention())
         for number in range(300):
             edge.graph.publish(COUNTS, number)
@@ -224,7 +228,8 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
         mesh.node("link-blind") as blind,
         mesh.node("link-oslo") as link,
     ):
-        shared, producer = edge.share(COUNTS, contract="at_least_once"), edge.session.runtime.identity
+        shared = edge.share(COUNTS, contract="at_least_once")
+        producer = edge.session.runtime.identity
         await store(edge, shared, [1])
         query = to_document(Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated"))
         for reader in (blind, hub):
@@ -238,7 +243,8 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
 async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_timeout(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own, disk = route("hub", "line", "own", schema=Schema.int()), threading.Event()
+    own = route("hub", "line", "own", schema=Schema.int())
+    disk = threading.Event()
     async with mesh.node("hub") as hub:
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
         monkeypatch.setattr("meshfold.mesh.store.row_log.RowLog.record", lambda *_: None)

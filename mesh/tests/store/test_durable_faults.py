@@ -81,7 +81,8 @@ async def test_a_broker_that_lost_data_is_refilled(mesh: LocalMesh, tmp_path: Pa
             shutil.copytree(tmp_path / "backup", folder)
 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        seen, shared = collect(hub), edge.share(COUNTS, contract="at_least_once")
+        seen = collect(hub)
+        shared = edge.share(COUNTS, contract="at_least_once")
         hub.read(COUNTS, name="live")
         await store(edge, shared, range(10))
         if loss == "rolled back":
@@ -106,7 +107,8 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
             await confirmed(shared)
         second = await api(hub, "MSG.GET", seq=2, next_by_subj=hub.session.runtime.subjects.every("s"))
         await api(hub, "MSG.DELETE", seq=second["message"]["seq"])
-        seen, reader = collect(hub), hub.read(COUNTS, name="billing")
+        seen = collect(hub)
+        reader = hub.read(COUNTS, name="billing")
         await eventually(lambda: len(seen) == 2)
         assert reader.counters["dropped"] == {"link_loss": 1}
         await reader.close()
@@ -122,7 +124,8 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lose(node: Node, *numbers: int) -> None:
-        subscribe, count = node.transport.subscribe, itertools.count(1)
+        subscribe = node.transport.subscribe
+        count = itertools.count(1)
 
         async def lossy(subject: str, handler: MessageHandler) -> object:
             def receive(message: Message) -> None:
@@ -140,7 +143,8 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
             await store(edge, shared, [number])
         # One in the middle, and then the last one, which only a heartbeat reveals.
         lose(reader, 4, 7)
-        seen, bridge = collect(reader), reader.read(COUNTS, since="first")
+        seen = collect(reader)
+        bridge = reader.read(COUNTS, since="first")
         await eventually(lambda: len(seen) == 4)
         assert values(seen) == [0, 1, 2, 3] and bridge.counters["duplicates"] >= 1
 
@@ -168,7 +172,8 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_disk(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        seen, shared = collect(hub, SUMS), edge.share(COUNTS, contract="at_least_once")
+        seen = collect(hub, SUMS)
+        shared = edge.share(COUNTS, contract="at_least_once")
         hub.read(SUMS, since="first")
 
         async def progress() -> None:
@@ -211,7 +216,8 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     monkeypatch.setattr("meshfold.mesh.store.sender.VERIFY_S", 2 * WAIT_S)
     monkeypatch.setattr("meshfold.mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
-        own, log = route("hub", "line", "own", schema=Schema.int()), hub.session.durable.log
+        own = route("hub", "line", "own", schema=Schema.int())
+        log = hub.session.durable.log
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
         monkeypatch.setattr(log, "declare", lambda *_: asyncio.Event().wait())
         restart_server(mesh, lambda _: None)
@@ -265,21 +271,22 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
-            shared, log = spare.share(COUNTS, contract="at_least_once"), spare.session.durable.log
+            shared = spare.share(COUNTS, contract="at_least_once")
+            log = spare.session.durable.log
             await store(spare, shared, [1, 2])
             await confirmed(shared)
             await shared.close()
-            declared, tap = (
-                await log.declare(COUNTS, "at_least_once", Retention()),
-                spare.graph.links.tap(COUNTS),
-            )
+            declared = await log.declare(COUNTS, "at_least_once", Retention())
+            tap = spare.graph.links.tap(COUNTS)
             spare.graph.publish(COUNTS, 3)
-            batch, runtime = tap.drain(), spare.session.runtime
+            batch = tap.drain()
+            runtime = spare.session.runtime
             assert batch is not None
             entry = pack(log.seal(COUNTS, batch, runtime.clock.stamp(), Envelope()))
         await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
-        broker, subject = wide_open(mesh), runtime.subjects.route("s", COUNTS.addr)
+        broker = wide_open(mesh)
+        subject = runtime.subjects.route("s", COUNTS.addr)
         label = Label(runtime.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
         await broker.connect()
         await broker.request(
@@ -299,7 +306,8 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 @pytest.mark.slow
 async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared, runtime = edge.share(COUNTS, contract="at_least_once"), edge.session.runtime
+        shared = edge.share(COUNTS, contract="at_least_once")
+        runtime = edge.session.runtime
         await store(edge, shared, [1])
         await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
         await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
@@ -316,7 +324,8 @@ async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
     r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
-        shared, runtime = edge.share(r, contract="at_least_once"), edge.session.runtime
+        shared = edge.share(r, contract="at_least_once")
+        runtime = edge.session.runtime
         await store(edge, shared, [1])
         epoch = runtime.keyring.epochs.vector(r.addr.tokens, runtime.clock.now_ms())[-1]
         assert epoch == 1
@@ -324,7 +333,8 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
         await store(edge, shared, [2])
         await grant(mesh, operator, "reader", Action.REPLAY_READ, r)
         async with mesh.node("reader") as reader:
-            seen, bridge = collect(reader, r), reader.read(r, since="first")
+            seen = collect(reader, r)
+            bridge = reader.read(r, since="first")
             await eventually(lambda: seen)
             assert (values(seen), bridge.counters["dropped"]) == ([2], {"epoch_unknown": 1})
 
@@ -332,11 +342,14 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
 @pytest.mark.slow
 async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
-        shared, runtime = edge.share(COUNTS, contract="at_least_once"), liar.session.runtime
+        shared = edge.share(COUNTS, contract="at_least_once")
+        runtime = liar.session.runtime
         await store(edge, shared, [1])
         await confirmed(shared)
-        info, victim = await api(hub, "INFO"), runtime.subjects.route("s", COUNTS.addr)
-        own, delete = victim.replace(".edge.", ".liar."), f"$JS.API.STREAM.DELETE.{info['config']['name']}"
+        info = await api(hub, "INFO")
+        victim = runtime.subjects.route("s", COUNTS.addr)
+        own = victim.replace(".edge.", ".liar.")
+        delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
         entries = liar.session.durable.log.entries([COUNTS])
         original = await entries.next()
         # A request to itself would open the reply subject for a login with `allow_responses`.
@@ -381,7 +394,8 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
     monkeypatch.setattr(scrubber, "PAUSE_S", 0.2)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
-        reader, shared = hub.read(BLOBS, name="slow"), edge.share(BLOBS, contract="at_least_once", **limit)
+        reader = hub.read(BLOBS, name="slow")
+        shared = edge.share(BLOBS, contract="at_least_once", **limit)
         await reader.ready(WAIT_S)
         await store(edge, shared, [b"first"])
         await shared.reached("stored", WAIT_S)
@@ -389,7 +403,8 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         for _ in range(30):
             await store(edge, shared, [os.urandom(100_000)])
         await stream_shrinks(hub, "bytes", MIB + 10_000)
-        seen, reader = collect(hub, BLOBS), await hub.read(BLOBS, name="slow").ready(WAIT_S)
+        seen = collect(hub, BLOBS)
+        reader = await hub.read(BLOBS, name="slow").ready(WAIT_S)
         await store(edge, shared, [b"last"])
         await eventually(lambda: values(seen[-1:]) == [b"last"] and shared.counters["outbox_bytes"] <= MIB)
         assert reader.counters["dropped"] == {"expired": 31 - len(seen)}
@@ -474,7 +489,8 @@ async def test_other_servers_work_or_say_what_is_missing(
     try:
         mesh.announce(f"nats://127.0.0.1:{await server.port()}")
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-            shared, blobs = edge.share(BLOBS, contract="at_least_once"), [bytes(500_000)] * 12
+            shared = edge.share(BLOBS, contract="at_least_once")
+            blobs = [bytes(500_000)] * 12
             if flags:
                 await store(edge, shared, blobs)
                 assert values(await read_all(mesh, BLOBS)) == blobs
@@ -495,7 +511,8 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
 ) -> None:
     with clustered(mesh) as servers:
         async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-            seen, shared = collect(hub), edge.share(COUNTS, contract="at_least_once")
+            seen = collect(hub)
+            shared = edge.share(COUNTS, contract="at_least_once")
             hub.read(COUNTS, name="live")
             await store(edge, shared, range(10))
             info = await api(hub, "INFO")
@@ -554,7 +571,8 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
 @pytest.mark.slow
 async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        runtime, log = edge.session.runtime, edge.session.durable.log
+        runtime = edge.session.runtime
+        log = edge.session.durable.log
         declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
         subject = runtime.subjects.route("s", BLOBS.addr)
         transport: Any = edge.transport
@@ -565,7 +583,8 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
             block = f"NATS/1.0\r\n{LABEL_HEADER}: {label}\r\nNats-Msg-Size: 1\r\n{end}\r\n"
             command = f"HPUB {subject} {len(block)} {len(block) + 900_000}\r\n{block}{'x' * 900_000}\r\n"
             transport._checked(subject, b"", "", None).client._write(command.encode())
-        rejected, counted = hub.session.runtime.refusals.rejected, 0
+        rejected = hub.session.runtime.refusals.rejected
+        counted = 0
         async with asyncio.timeout(WAIT_S):
             while counted + rejected["header"] < len(ends):
                 await asyncio.sleep(POLL_S)
@@ -663,10 +682,8 @@ async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        shared, publish = (
-            await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S),
-            edge.transport.publish,
-        )
+        shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
+        publish = edge.transport.publish
         refusals = [b'{"error":{"code":429,"err_code":10167,"description":"too many requests"}}']
 
         async def busy(subject: str, data: bytes, **options: Any) -> None:

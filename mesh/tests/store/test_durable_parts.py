@@ -27,7 +27,9 @@ from storing import BLOBS, COUNTS
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_position_has_exactly_the_numbers_that_were_added(seed: int) -> None:
-    chance, position, model = random.Random(seed), Position(), set[int]()
+    chance = random.Random(seed)
+    position = Position()
+    model = set[int]()
     for _ in range(200):
         first = chance.randint(1, 400)
         last = first + chance.randrange(4)
@@ -39,7 +41,9 @@ def test_a_position_has_exactly_the_numbers_that_were_added(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) -> None:
-    chance, usage, stored = random.Random(seed), Usage(""), dict[int, tuple[int, int]]()
+    chance = random.Random(seed)
+    usage = Usage("")
+    stored = dict[int, tuple[int, int]]()
     retention = Retention(chance.uniform(50, 500), chance.randint(5000, 50_000), chance.randint(200, 2000))
     for seq in range(1, 800):
         stored[seq] = chance.randint(1, 200), chance.randint(1, 9)
@@ -68,7 +72,9 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.store.row_log.FILE_BYTES", 5 * BLOCK_BYTES)
     (folder := tmp_path / "node").mkdir()
-    chance, store, model = random.Random(seed), LocalStore(folder / "db"), list[Row]()
+    chance = random.Random(seed)
+    store = LocalStore(folder / "db")
+    model = list[Row]()
     for number in range(1, 41):
         model.append(row := Row("r", number, 0, 1, chance.randbytes(chance.choice([9] * 7 + [5000, 20_000]))))
         await store.write([row, row._replace(route="other")], {"note": b""} if chance.random() < 0.1 else {})
@@ -87,7 +93,8 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
 @pytest.mark.parametrize("busy", [False, True])
 async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
-    store, rows = LocalStore(folder / "db"), [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
     for row in rows[:2]:
         await store.write([row], {})
     log = (folder / "db-rows").rename(folder / "away")
@@ -105,7 +112,8 @@ async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tm
 
 async def test_a_torn_write_damages_no_earlier_row(tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
-    store, rows = LocalStore(folder / "db"), [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
     for row in rows:
         await store.write([row], {})
     os.truncate(folder / "db-rows", BLOCK_BYTES + 20)
@@ -115,7 +123,8 @@ async def test_a_torn_write_damages_no_earlier_row(tmp_path: Path) -> None:
 
 async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(tmp_path: Path) -> None:
     (folder := tmp_path / "node").mkdir()
-    store, rows = LocalStore(folder / "db"), [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
     await store.write(rows[:1], {})
     store.write(rows[1:2], {}).cancel()
     _, gone, _ = await asyncio.gather(
@@ -137,15 +146,17 @@ def table(batches: list[StoredBatch]) -> Values:
 
 def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
     for seed in range(300):
-        chance, log, model = random.Random(seed), list[StoredBatch](), dict[str, tuple[bytes, int]]()
+        chance = random.Random(seed)
+        log = list[StoredBatch]()
+        model = dict[str, tuple[bytes, int]]()
         graphs = [Graph(producer=bytes([n]) * 8, incarnation=bytes(8)) for n in range(3)]
-        taps, tokens = (
-            [graph.links.tap(COUNTS) for graph in graphs],
-            sorted(chance.randrange(3) for _ in graphs),
-        )
+        taps = [graph.links.tap(COUNTS) for graph in graphs]
+        tokens = sorted(chance.randrange(3) for _ in graphs)
         for seq in range(20):
-            writer, key = chance.randint(0, min(2, seq // 5)), chance.choice("abcdef")
-            event, batch = graphs[writer].publish(COUNTS, seq, key=key), taps[writer].drain()
+            writer = chance.randint(0, min(2, seq // 5))
+            key = chance.choice("abcdef")
+            event = graphs[writer].publish(COUNTS, seq, key=key)
+            batch = taps[writer].drain()
             assert batch is not None
             if all(one.token <= tokens[writer] for one in log):
                 model[key] = batch.producer, event.seq
@@ -174,7 +185,9 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
 
 
 def test_a_checkpoint_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:
-    voter, cluster, producer = NodeKeys.generate(), bytes(16), bytes(32)
+    voter = NodeKeys.generate()
+    cluster = bytes(16)
+    producer = bytes(32)
     raw = StoreCheckpoint.sign(voter, cluster, COUNTS.addr, producer, [(3, b"a" * 32)])
     StoreCheckpoint.parse(raw).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
     for at in range(len(raw)):

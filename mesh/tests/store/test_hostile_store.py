@@ -31,7 +31,9 @@ class Store:
     """A mesh whose server keeps every message of its routes, and somebody who commands that store."""
 
     def __init__(self, hub: Node, edge: Node, thief: Any) -> None:
-        self.hub, self.edge, self.thief = hub, edge, thief
+        self.hub = hub
+        self.edge = edge
+        self.thief = thief
         self.rng = random.Random()
         self.subject = hub.session.runtime.subjects.route("d", SECRET.addr)
         self.kept: list[Any] = []
@@ -110,7 +112,8 @@ async def test_hw22_a_stored_frame_that_the_store_sends_again_is_refused(
             "config": {"durable_name": "c", "ack_policy": "none", "deliver_policy": "all"},
         }
         await store.api("CONSUMER.DURABLE.CREATE.KEEP.c", consumer)
-        before, delivered = store.rejected(), store.delivered
+        before = store.rejected()
+        delivered = store.delivered
         # The answers to MSG.NEXT go where the asker says: into the route's own subject.
         await store.thief.publish(
             "$JS.API.CONSUMER.MSG.NEXT.KEEP.c", json.dumps({"batch": VARIANTS}).encode(), reply=store.subject
@@ -148,7 +151,8 @@ async def test_hw38_acknowledgement_subjects_of_both_forms_are_reply_subjects(
         await store.say(2)
         seen: list[Message] = []
         subscription = await store.hub.session.runtime.transport.subscribe(store.subject, seen.append)
-        before, delivered = store.rejected(), store.delivered
+        before = store.rejected()
+        delivered = store.delivered
         for name in ("one", "two"):
             config = {"durable_name": name, "ack_policy": "explicit"}
             await store.api(f"CONSUMER.DURABLE.CREATE.KEEP.{name}", {"stream_name": "KEEP", "config": config})
@@ -181,10 +185,8 @@ async def test_hw39_a_message_id_that_another_used_first_holds_no_frame_back(
         seen: list[Message] = []
         subscription = await store.hub.session.runtime.transport.subscribe(store.subject, seen.append)
         await store.say(1)
-        identity, life = (
-            store.edge.session.runtime.identity.tag.hex(),
-            store.edge.session.runtime.graph.incarnation.hex(),
-        )
+        identity = store.edge.session.runtime.identity.tag.hex()
+        life = store.edge.session.runtime.graph.incarnation.hex()
         before = store.rejected()
         for number in range(VARIANTS):
             guess = store.rng.choice(
@@ -193,7 +195,8 @@ async def test_hw39_a_message_id_that_another_used_first_holds_no_frame_back(
             await store.thief.publish(store.subject, b"burnt", headers={"Nats-Msg-Id": guess})
         await store.thief.flush()
         await until(lambda: store.rejected().get("short", 0) >= before.get("short", 0) + VARIANTS)
-        kept, delivered = await store.stored(), store.delivered
+        kept = await store.stored()
+        delivered = store.delivered
         await store.say(VARIANTS)
         # Every frame was kept, so none was taken for a duplicate; and none carries an id that could be.
         assert await store.stored() == kept + VARIANTS
@@ -207,7 +210,8 @@ async def test_hw40_headers_that_command_the_store_touch_no_route(mesh: LocalMes
         # A stream as careless as can be; ours are made by nobody here, and no route depends on one.
         await store.keep(allow_rollup_hdrs=True, allow_msg_schedules=True, allow_msg_ttl=True)
         await store.say(VARIANTS)
-        before, delivered = store.rejected(), store.delivered
+        before = store.rejected()
+        delivered = store.delivered
         commands: tuple[dict[str, str], ...] = (
             {"Nats-Rollup": "all"},
             {"Nats-Rollup": "sub"},

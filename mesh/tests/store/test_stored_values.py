@@ -52,7 +52,8 @@ async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
 
 async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        log, seen = edge.session.durable.log, collect(hub)
+        log = edge.session.durable.log
+        seen = collect(hub)
         await log.declare(COUNTS, "effectively_once", Retention())
         await hub.read(COUNTS, contract="latest").ready(WAIT_S)
         for task, token in (("a", 9), ("a", 5), ("b", 2)):

@@ -30,7 +30,8 @@ DAY_MS = 86_400_000
 class _Metered(SimTransport):
     """Counts the bytes that a server would send, and the processor time of the handlers."""
 
-    received_bytes, cpu_s = 0, 0.0
+    received_bytes = 0
+    cpu_s = 0.0
 
     def deliver(self, subscription: Any, message: Message) -> None:
         begun_s = time.thread_time()
@@ -44,7 +45,9 @@ class _Metered(SimTransport):
 
 async def _member(name: str, hub: Session, like: Enrolment, issuer: Issuer) -> Session:
     """A member with an identity, a grant and its keys, none of which is on disk."""
-    keys, now_ms, control = NodeKeys.generate(), hub.runtime.clock.now_ms(), hub.voter.control
+    keys = NodeKeys.generate()
+    now_ms = hub.runtime.clock.now_ms()
+    control = hub.voter.control
     assert control is not None
     identity = issuer.issue_identity(
         node_pub=keys.node_pub,
@@ -76,11 +79,9 @@ async def _member(name: str, hub: Session, like: Enrolment, issuer: Issuer) -> S
 async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, float]:
     """Run so many nodes for a simulated time, and return what that cost for each second."""
     assert mesh.context is not None and mesh.context.authority_dir is not None
-    issuer, broker, clock = (
-        AuthorityFolder.open(mesh.context.authority_dir).issuer,
-        SimBroker(1),
-        ManualClock(),
-    )
+    issuer = AuthorityFolder.open(mesh.context.authority_dir).issuer
+    broker = SimBroker(1)
+    clock = ManualClock()
     clock.advance(time.time() + 1)
     clients: list[_Metered] = []
 
@@ -97,7 +98,8 @@ async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, flo
         patch("meshfold.mesh.voter.key_handlers.HEARTBEAT_MS", DAY_MS),
     ):
         async with mesh.node("hub") as hub:
-            nodes, control = [hub.session], hub.session.voter.control
+            nodes = [hub.session]
+            control = hub.session.voter.control
             assert control is not None
             nodes += [
                 await _member(f"n{number}", hub.session, hub._enrolment, issuer) for number in range(1, count)
@@ -105,7 +107,8 @@ async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, flo
             for beat in range(-3, int(seconds / HEARTBEAT_S)):
                 for node, client in zip(nodes, clients, strict=True):
                     if beat == 0:
-                        client.received_bytes, client.cpu_s = 0, 0.0
+                        client.received_bytes = 0
+                        client.cpu_s = 0.0
                     begun_s = time.thread_time()
                     await node.heartbeats.beat()
                     # For the voter, this is mostly the time of the broker.

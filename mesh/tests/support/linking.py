@@ -44,7 +44,9 @@ class End:
     """A real endpoint, tunnel and journal. Lists stand for the store of its mesh."""
 
     def __init__(self, rules: Rules, rng: random.Random) -> None:
-        self.rules, self.rng, self.keys = rules, rng, NodeKeys.generate()
+        self.rules = rules
+        self.rng = rng
+        self.keys = NodeKeys.generate()
         self.card = Card(self.keys.node_pub, rng.randbytes(16), bytes(32), bytes(32))
         self.peer: Card | None = None
         self.db = sqlite3.connect(":memory:")
@@ -103,7 +105,8 @@ class Simulation:
     def __init__(self, seed: int, rules: Rules) -> None:
         self.rng = random.Random(seed)
         self.ends = self.a, self.b = End(rules, self.rng), End(rules, self.rng)
-        self.a.peer, self.b.peer = self.b.card, self.a.card
+        self.a.peer = self.b.card
+        self.b.peer = self.a.card
         self.now = Now(0, 0)
         self.loss = self.disorder = 0.0
         self.delay_steps = 1
@@ -158,7 +161,8 @@ def relay_server(folder: Path, *options: str) -> Generator[str]:
     command = guarded(find_server(), "-a", "127.0.0.1", "-p", "-1", "--ports_file_dir", str(folder), *options)
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
         try:
-            url, deadline = "", time.monotonic() + WAIT_S
+            url = ""
+            deadline = time.monotonic() + WAIT_S
             while not url:
                 assert time.monotonic() < deadline
                 time.sleep(POLL_S)

@@ -36,7 +36,8 @@ _log = logging.getLogger("meshfold.mesh.transport")
 
 def subject_matches(pattern: str, subject: str) -> bool:
     """Whether a pattern (`*` for one token, `>` for the rest) matches a subject, or covers a narrower pattern."""
-    wanted, given = pattern.split("."), subject.split(".")
+    wanted = pattern.split(".")
+    given = subject.split(".")
     for at, token in enumerate(wanted):
         if token == ">":
             return len(given) > at

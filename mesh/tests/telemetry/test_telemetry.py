@@ -130,7 +130,8 @@ async def test_inputs_of_two_traces_are_links_of_a_new_one(mesh: LocalMesh, sink
         await joined(mesh, hub, edge, RAW, OTHER)
         edge.graph.publish(RAW, 1.0)
         edge.graph.publish(OTHER, 2.0)
-        one, two = await until_latest(hub, RAW), await until_latest(hub, OTHER)
+        one = await until_latest(hub, RAW)
+        two = await until_latest(hub, OTHER)
         both = hub.graph.publish(MEAN, 1.5, parents=(one, two))
         spans = await waited(
             sink,

@@ -42,7 +42,8 @@ COMMANDS: dict[bytes, object] = {
 
 @given(st.lists(st.sampled_from(sorted(COMMANDS))), st.integers(1, 80))
 def test_any_cut_gives_the_same_messages(commands: list[bytes], size: int) -> None:
-    seen, data = Seen(), b"".join(commands)
+    seen = Seen()
+    data = b"".join(commands)
     for at in range(0, len(data), size):
         seen.reader.feed(data[at : at + size])
     assert seen.all == [COMMANDS[one] for one in commands]

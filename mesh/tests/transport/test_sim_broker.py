@@ -15,7 +15,8 @@ MESSAGES = 400
 async def run(seed: int, faults: SimFaults) -> tuple[list[int], SimBroker]:
     """Send numbered messages through a faulty broker; what arrived, in order."""
     broker = SimBroker(seed, faults=faults)
-    one, two = broker.client("one"), broker.client("two")
+    one = broker.client("one")
+    two = broker.client("two")
     await one.connect()
     await two.connect()
     got: list[int] = []
@@ -29,7 +30,8 @@ async def run(seed: int, faults: SimFaults) -> tuple[list[int], SimBroker]:
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_loss_and_duplication_are_counted_and_order_holds(seed: int) -> None:
     got, broker = await run(seed, SimFaults(loss=0.1, duplicate=0.1, delay_s=(0.0, 0.001)))
-    lost, doubled = broker.counts["lost"], broker.counts["duplicated"]
+    lost = broker.counts["lost"]
+    doubled = broker.counts["duplicated"]
     assert lost > 0
     assert doubled > 0
     assert len(set(got)) == MESSAGES - lost
@@ -56,7 +58,8 @@ async def test_the_same_seed_gives_the_same_transcript_and_another_does_not(seed
 
 async def test_a_cut_client_keeps_what_it_publishes_and_hears_nothing_until_healed() -> None:
     broker = SimBroker(1)
-    one, two = broker.client("one"), broker.client("two")
+    one = broker.client("one")
+    two = broker.client("two")
     await one.connect()
     await two.connect()
     got: list[bytes] = []

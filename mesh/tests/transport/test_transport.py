@@ -29,7 +29,8 @@ async def connected(broker: Broker, name: str, permissions: Permissions = OPEN) 
 
 
 async def test_messages_arrive_in_order_with_subject_reply_and_headers(broker: Broker) -> None:
-    one, two = await connected(broker, "one"), await connected(broker, "two")
+    one = await connected(broker, "one")
+    two = await connected(broker, "two")
     queue: asyncio.Queue[Message] = asyncio.Queue()
     await two.subscribe("t.>", queue.put_nowait)
     for number in range(100):
@@ -60,7 +61,8 @@ async def test_a_wildcard_takes_one_token_and_a_tail_the_rest(broker: Broker) ->
 
 
 async def test_a_request_is_answered_once_and_nobody_listening_is_a_timeout(broker: Broker) -> None:
-    asker, server = await connected(broker, "asker"), await connected(broker, "server")
+    asker = await connected(broker, "asker")
+    server = await connected(broker, "server")
 
     def answer(message: Message) -> None:
         for word in (b"first", b"second"):
@@ -87,10 +89,8 @@ async def test_a_refused_subscription_is_an_error_that_names_it(broker: Broker) 
 
 
 async def test_a_refused_publish_reaches_nobody_and_is_told(broker: Broker) -> None:
-    narrow, reader = (
-        await connected(broker, "narrow", Permissions(pub=("t.>",), sub=())),
-        await connected(broker, "reader"),
-    )
+    narrow = await connected(broker, "narrow", Permissions(pub=("t.>",), sub=()))
+    reader = await connected(broker, "reader")
     told: asyncio.Queue[TransportEvent] = asyncio.Queue()
     queue: asyncio.Queue[Message] = asyncio.Queue()
     narrow.on_event(told.put_nowait)
@@ -231,7 +231,8 @@ async def test_a_restarted_broker_is_found_again_with_every_subscription(broker:
 
 
 async def test_what_was_published_before_close_arrives_and_close_is_final(broker: Broker) -> None:
-    one, two = await connected(broker, "one"), await connected(broker, "two")
+    one = await connected(broker, "one")
+    two = await connected(broker, "two")
     queue: asyncio.Queue[Message] = asyncio.Queue()
     await two.subscribe("t", queue.put_nowait)
     for number in range(50):

@@ -35,7 +35,9 @@ def broker(tmp_path: Path) -> Iterator[NatsBroker]:
 async def test_reconnecting_goes_on_after_a_firewall_and_an_invalid_greeting(
     broker: NatsBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, attempts, real = broker.client("c"), list[object](), asyncio.open_connection
+    client = broker.client("c")
+    attempts = list[object]()
+    real = asyncio.open_connection
 
     async def open_connection(
         *address: Any, **options: Any
@@ -57,7 +59,8 @@ async def test_reconnecting_goes_on_after_a_firewall_and_an_invalid_greeting(
 
 
 async def test_no_message_of_a_peer_ends_the_reader(broker: NatsBroker) -> None:
-    victim, hostile = broker.client("victim"), broker.client("hostile")
+    victim = broker.client("victim")
+    hostile = broker.client("hostile")
     await victim.connect()
     await hostile.connect()
     queue: asyncio.Queue[Message] = asyncio.Queue()
@@ -83,7 +86,8 @@ async def test_no_message_of_a_peer_ends_the_reader(broker: NatsBroker) -> None:
 
 
 async def test_a_cancelled_barrier_does_not_end_the_reader(broker: NatsBroker) -> None:
-    client, queue = broker.client("one"), asyncio.Queue[Message]()
+    client = broker.client("one")
+    queue = asyncio.Queue[Message]()
     await client.connect()
     await client.subscribe("t", queue.put_nowait)
     barrier = asyncio.create_task(client.barrier())
@@ -98,7 +102,8 @@ async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the
     broker: NatsBroker,
 ) -> None:
     """A checkpoint on one subject speaks of frames on another: they stand before it on the wire."""
-    one, two = broker.client("one", OPEN), broker.client("two", OPEN)
+    one = broker.client("one", OPEN)
+    two = broker.client("two", OPEN)
     await one.connect()
     await two.connect()
     handled: list[bytes] = []
@@ -123,7 +128,8 @@ async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the
 
 
 async def test_a_login_that_ends_is_renewed_without_losing_or_doubling_a_message(broker: NatsBroker) -> None:
-    sender, reader = broker.client("sender", life_s=3), broker.client("reader", life_s=3)
+    sender = broker.client("sender", life_s=3)
+    reader = broker.client("reader", life_s=3)
     await sender.connect()
     await reader.connect()
     got: list[int] = []
@@ -147,7 +153,8 @@ async def test_a_login_that_ends_is_renewed_without_losing_or_doubling_a_message
 
 
 async def test_an_answer_under_way_during_a_renewal_arrives(broker: NatsBroker) -> None:
-    asker, server = broker.client("asker"), broker.client("server")
+    asker = broker.client("asker")
+    server = broker.client("server")
     await asker.connect()
     await server.connect()
     asked: asyncio.Queue[Message] = asyncio.Queue()
@@ -619,7 +626,8 @@ async def test_clients_leave_a_server_that_announces_its_shutdown_and_lose_nothi
             await client.connect()
             stack.push_async_callback(client.close)
             await client.subscribe(subject, lambda message: got[message.subject].append(int(message.data)))
-        moves._urls, number = tuple(urls), 0
+        moves._urls = tuple(urls)
+        number = 0
 
         def sent() -> bool:
             nonlocal number
@@ -641,7 +649,8 @@ async def test_a_client_returns_to_the_server_of_its_machine_only_when_that_has_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = 'server_name: {}\ncluster {{ name: c, listen: "127.0.0.1:-1", routes: [{}] }}\n'
-    probes, reaches = list[bool](), Connection.reaches
+    probes = list[bool]()
+    reaches = Connection.reaches
     with socket.create_server(("127.0.0.1", 0)) as free:
         own_port = free.getsockname()[1]
 

@@ -123,7 +123,8 @@ def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_
 ) -> None:
     now_ns = [0]
     with mesh.node("hub") as hub:
-        identity, book = hub.session.runtime.identity, hub.session.runtime.book
+        identity = hub.session.runtime.identity
+        book = hub.session.runtime.book
     entitled = RouteClaims(book, lambda: now_ns[0])
     names = [f"m read.logical.a.b.c{number}.meta" for number in range(2 * CHECKED_MAX)]
     first = entitled.used(identity, names)
@@ -203,7 +204,8 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
 async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_path: Path) -> None:
     assert mesh.context is not None and mesh.context.authority_dir is not None
     issuer = AuthorityFolder.open(mesh.context.authority_dir).issuer
-    reading, now_ms = Capability(Action.META_READ, SECRET.address), time.time_ns() // 1_000_000
+    reading = Capability(Action.META_READ, SECRET.address)
+    now_ms = time.time_ns() // 1_000_000
     async with mesh.node("hub") as hub:
         identity = (await join_as(mesh, "gate", tmp_path / "gate")).enrolment().identity
         control = hub.session.voter.control

@@ -55,7 +55,8 @@ def test_what_owners_say_causes_a_few_rotations_at_a_time_and_is_bounded() -> No
 
 
 def test_a_producer_that_claims_absurd_numbers_causes_one_rotation_in_a_while() -> None:
-    plan, rotated = RotationPlan(frames_max=100), 0
+    plan = RotationPlan(frames_max=100)
+    rotated = 0
     for now_ms in range(0, 3 * CAUSED_MS, 5000):
         for number in range(50):
             plan.sealed((*ROUTE[:4], str(number), "meta"), b"edge", b"1", now_ms * 1000)

@@ -109,7 +109,8 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
             await until(
                 lambda: guest.session.runtime.transport.narrow and guest.session.runtime.transport.connected
             )
-            before, opened_then = asked, opened.count("guest")
+            before = asked
+            opened_then = opened.count("guest")
             await until(lambda: asked > before + 10)
             assert opened.count("guest") <= opened_then + 2
 
@@ -187,7 +188,8 @@ async def test_hg25_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_s
 ) -> None:
     async with mesh.node("hub"):
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
-        authority, key = authority_of(mesh), Ed25519PrivateKey.generate()
+        authority = authority_of(mesh)
+        key = Ed25519PrivateKey.generate()
         public = key.public_key().public_bytes_raw()
         rights = {"pub": {"allow": [">"]}, "sub": {"allow": [">"]}, "subs": -1, "data": -1, "payload": -1}
         nats = {"type": "user", "version": 2, "bearer_token": True, **rights}
@@ -276,7 +278,8 @@ async def test_a_login_that_an_earlier_life_spared_is_refused_from_the_next_star
 ) -> None:
     async with mesh.node("hub"):
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
-    authority, now_s = authority_of(mesh), int(time.time())
+    authority = authority_of(mesh)
+    now_s = int(time.time())
     login_pub = folder.keys.login_pub
     authority.revoke_logins(frozenset(), {login_pub: now_s}, now_s, spare=frozenset({login_pub}))
     assert refused_by(authority_of(mesh), login_pub) == 0

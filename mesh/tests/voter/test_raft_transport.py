@@ -26,13 +26,11 @@ class Attack:
     def __init__(
         self, voters: Voters, victim: str, voter: Node, member: Node, hostile: NatsTransport
     ) -> None:
-        self.voters, self.victim, self.voter, self.member, self.hostile = (
-            voters,
-            victim,
-            voter,
-            member,
-            hostile,
-        )
+        self.voters = voters
+        self.victim = victim
+        self.voter = voter
+        self.member = member
+        self.hostile = hostile
         session = voters.nodes[victim].session
         self.rejected = session.runtime.refusals.rejected
         self.told = session.runtime.identity

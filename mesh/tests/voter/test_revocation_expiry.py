@@ -28,9 +28,11 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
         assert hub.session.voter.control is not None
         store = hub.session.voter.control.policy_store
         assert store.record.revoked == {grant.hash for grant in grants}
-        now_ms, ends_ms = hub.session.runtime.clock.now_ms(), max(one.not_after_ms for one in grants)
+        now_ms = hub.session.runtime.clock.now_ms()
+        ends_ms = max(one.not_after_ms for one in grants)
         assert not await store.prune(now_ms)
-        epoch, revoked = store.record.policy_epoch, store.record.revoked
+        epoch = store.record.policy_epoch
+        revoked = store.record.revoked
         state = hub.session.voter.control.log.state
         noted = state.snapshot("grant/"), state.snapshot("member/")
         # An hour after they ended nobody takes them for valid, whatever its clock says.

@@ -39,7 +39,8 @@ class Load:
     """Publishes consecutive numbers at a steady rate, in the node's loop."""
 
     def __init__(self, node: Node, r: Any = FLOW) -> None:
-        self._node, self._route = node, r
+        self._node = node
+        self._route = r
         self.sent = 0
         self._job: asyncio.Task[None] | None = None
 
@@ -251,7 +252,8 @@ def attach(node: Node) -> int:
     """The first number the reader counted."""
     bridge: Any = node.read(FLOW)
     (known,) = bridge.inlet.producers()
-    producer, incarnation = known.producer, known.incarnation
+    producer = known.producer
+    incarnation = known.incarnation
     return int(bridge.inlet.attach_seq(producer, incarnation))
 
 
@@ -315,11 +317,9 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         assert (await operator.query("status", node="edge"))["name"] == "edge"
         # What was sealed to the replaced keys opens for a while, and never after.
         for node in (hub, edge):
-            sync, keys, clock = (
-                node.session.policy_sync,
-                node.session.runtime.keys,
-                node.session.runtime.clock,
-            )
+            sync = node.session.policy_sync
+            keys = node.session.runtime.keys
+            clock = node.session.runtime.clock
             late_ms = clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
             sync._tick()
             assert [*keys.wrap_privates][1:]
@@ -362,7 +362,8 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
         await until(lambda: bool(edge.session.clock_check.offsets))
         record = WrapRecord.issue(hub.session.runtime.keys, hub.session.runtime.context.cluster, 1)
         monkeypatch.setattr(hub.session.runtime, "wrap_record", record.raw)
-        directory, voter = edge.session.runtime.directory, hub.session.runtime.identity
+        directory = edge.session.runtime.directory
+        voter = hub.session.runtime.identity
         directory.take_wrap(voter.tag, record.raw)
         lost = X25519PrivateKey.generate().public_key().public_bytes_raw()
         directory._identities[voter.tag] = replace(voter, wrap_pub=lost)

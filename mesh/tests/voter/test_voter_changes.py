@@ -30,7 +30,8 @@ COUNT = route("edge", "line", "count", schema=Schema.int())
 
 async def flows(machines: Machines, reader: str) -> None:
     """Return when an event of `edge` has reached the reader."""
-    bridge, edge = machines.nodes[reader].read(COUNT), machines.nodes["edge"]
+    bridge = machines.nodes[reader].read(COUNT)
+    edge = machines.nodes["edge"]
     await edge.share(COUNT).ready(WAIT_S)
     await bridge.ready(WAIT_S)
     before = bridge.counters["delivered"]
@@ -82,7 +83,8 @@ async def test_a_change_is_refused_if_the_new_majority_would_not_respond(tmp_pat
 async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_back(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines:
         runtimes = [node.session.runtime for node in machines.nodes.values()]
-        known, founding = runtimes[0].known_voters, runtimes[0].known_voters.state()
+        known = runtimes[0].known_voters
+        founding = runtimes[0].known_voters.state()
         assert known.current is not None
         await machines.stop(*NAMES[1:])
         proposal = VoterList.propose(machines.root, 1, known.voters, known.current.voters[:2], 0)
@@ -120,7 +122,8 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
 ) -> None:
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2")
-        submit, written = RaftLog.submit, list[str]()
+        submit = RaftLog.submit
+        written = list[str]()
 
         async def failing(log: RaftLog, command: Command) -> int | None:
             if command.key.startswith("voters/"):
@@ -174,8 +177,10 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2", "edge", "away")
         await machines.stop("away")
-        stolen, edge = machines.authority("hub"), machines.nodes["edge"].session.runtime
-        now_ms, debug = edge.clock.now_ms(), (Capability(Action.DEBUG_READ, ">"),)
+        stolen = machines.authority("hub")
+        edge = machines.nodes["edge"].session.runtime
+        now_ms = edge.clock.now_ms()
+        debug = (Capability(Action.DEBUG_READ, ">"),)
         given, forged = (
             stolen.issuer.issue_grant(
                 key, debug, not_before_ms=AT_ONCE, not_after_ms=now_ms + 3_600_000, policy_epoch=0
@@ -218,7 +223,8 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
 ) -> None:
     async with founded(tmp_path, *voters) as machines:
         await machines.join("edge")
-        last, edge = voters[-1], machines.nodes["edge"]
+        last = voters[-1]
+        edge = machines.nodes["edge"]
         await edge.control_log.put("app/edge/kept", b"1")
         await until(lambda: "app/edge/kept" in machines.control(last).log.state.values)
         with pytest.raises(ConfigError, match="in use"):
@@ -312,7 +318,8 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        runtime, ask = hub.session.runtime, operator.session.voter_client.ask
+        runtime = hub.session.runtime
+        ask = operator.session.voter_client.ask
         await edge.share(COUNT).ready(WAIT_S)
         bridge = await operator.read(COUNT).ready(WAIT_S)
         edge.graph.publish(COUNT, 1)

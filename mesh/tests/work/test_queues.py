@@ -38,7 +38,8 @@ async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> No
         hub.graph.publish_many(JOBS, list(range(20)))
         first = a.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
         async with hub.queue("squares", JOBS, results=DONE, host=False).consumer() as consumer:
-            slow, done = await consumer.areceive(), collect(hub, DONE)
+            slow = await consumer.areceive()
+            done = collect(hub, DONE)
             second = b.queue("squares", JOBS, rules, results=DONE, lease=LEASE_S)
             await first.close()
             async for job in consumer:
@@ -63,7 +64,8 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
         async with a.queue("ranked", JOBS, rules, lease=LEASE_S).consumer() as consumer:
             urgent = await consumer.areceive()
             await urgent.ack()
-            other, began = await consumer.areceive(), time.monotonic()
+            other = await consumer.areceive()
+            began = time.monotonic()
             other.nack()
             again = await consumer.areceive()
             assert (urgent.value, again.id, again.attempt) == (1, other.id, 2)
@@ -76,7 +78,8 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
 async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS, contract="at_least_once")
-        event, rules = hub.graph.publish(JOBS, 1), MailboxDescriptor(8, "mpmc_unique", max_attempts=2)
+        event = hub.graph.publish(JOBS, 1)
+        rules = MailboxDescriptor(8, "mpmc_unique", max_attempts=2)
         queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"], lease=LEASE_S)
         printer = queue.consumer()
         for _ in range(2):
@@ -100,7 +103,8 @@ async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> Non
         hub.graph.publish(JOBS, 1)
         queue = a.queue("slow", JOBS, MailboxDescriptor(lease=0.2, max_attempts=1000), results=DONE)
         consumer = queue.consumer()
-        late, again = await consumer.areceive(), await asyncio.to_thread(consumer.receive, WAIT_S)
+        late = await consumer.areceive()
+        again = await asyncio.to_thread(consumer.receive, WAIT_S)
         assert again is not None and "DELIVERY_DUPLICATED" in again.event.taints
         with pytest.raises(LeaseExpired):
             await late.ack(1)

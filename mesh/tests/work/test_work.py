@@ -48,7 +48,8 @@ async def test_outputs_of_the_last_commit_arrive_once(
         first = await a.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
         second = await b.singleton("line/totals", lease=LEASE_S)(add_up).ready(WAIT_S)
         assert (first.running, second.running) == (("main",), ())
-        term, stuck = first.term("main"), asyncio.Event()
+        term = first.term("main")
+        stuck = asyncio.Event()
 
         async def hang(outputs: Any) -> None:
             if outputs:
@@ -57,7 +58,8 @@ async def test_outputs_of_the_last_commit_arrive_once(
                 await asyncio.Event().wait()
 
         monkeypatch.setattr(term, "_publish", hang)
-        totals, cause = collect(hub, TOTALS), hub.graph.publish(NUMBERS, 1)
+        totals = collect(hub, TOTALS)
+        cause = hub.graph.publish(NUMBERS, 1)
         await until(stuck.is_set)
         hub.graph.publish(NUMBERS, 2)
         await first.close()
@@ -81,7 +83,8 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
         assert term is not None
         await term.commit()
         await a.session.electorate.resign(term.lease.token)
-        second, totals = b.singleton("totals", lease=LEASE_S)(add_up), collect(hub, TOTALS)
+        second = b.singleton("totals", lease=LEASE_S)(add_up)
+        totals = collect(hub, TOTALS)
         await until(lambda: second.running)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: not first.running)
@@ -98,7 +101,8 @@ def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_
     token = 1 << 47
     before = number = next_number(0, token - 1)
     for commits in range(1, 3 * TERM_COMMITS):
-        previous, number = number, next_number(number, token)
+        previous = number
+        number = next_number(number, token)
         assert (commits_between(previous, number), commits_between(number, previous)) == (1, 0)
         assert 1 <= commits_between(before, number) <= commits
         snapshots = commits // (CHANGES_MAX + 1)
@@ -254,7 +258,8 @@ async def test_a_trace_continues_through_work(
     monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS, contract="at_least_once")
-        totals, cause = collect(hub, TOTALS), hub.graph.publish(NUMBERS, 1)
+        totals = collect(hub, TOTALS)
+        cause = hub.graph.publish(NUMBERS, 1)
         if queued:
             (await a.queue("totals", NUMBERS, results=TOTALS, lease=LEASE_S).consumer().areceive()).ack(1)
         else:
@@ -274,7 +279,8 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS, contract="at_least_once")
         first, second = [await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)]
-        totals, term = collect(hub, TOTALS), first.term("main")
+        totals = collect(hub, TOTALS)
+        term = first.term("main")
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
         journal = vars(term)["_journal"]
@@ -292,7 +298,8 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS, contract="at_least_once")
-        work, totals = a.singleton("big", state_bytes=1 << 20)(grow), collect(hub, TOTALS)
+        work = a.singleton("big", state_bytes=1 << 20)(grow)
+        totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 3_000_000)
         await until(lambda: work.state == "failed")
         with pytest.raises(TooLarge):
@@ -409,7 +416,8 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         edge.share(numbers, contract="at_least_once")
         await a.read(numbers).ready(WAIT_S)
         work = a.singleton("first", lease=WAIT_S)(lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS))
-        totals, tag = collect(hub, TOTALS), edge.session.runtime.identity.tag
+        totals = collect(hub, TOTALS)
+        tag = edge.session.runtime.identity.tag
         # The cause of the output is then retained nowhere.
         edge.graph.publish_many(numbers, [1] + [0] * 20)
         await until(lambda: totals and a.read(numbers).counters["delivered"])

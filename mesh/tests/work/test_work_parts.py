@@ -31,7 +31,8 @@ class Host:
     """Runs a task, and collects its committed outputs."""
 
     def __init__(self, spec: TaskSpec) -> None:
-        self.spec, self.clock = spec, ManualClock(10**18)
+        self.spec = spec
+        self.clock = ManualClock(10**18)
         self.parts: dict[str, bytes] = {}
         self.out: dict[Route[Any], list[Event[Any]]] = {r: [] for r in spec.outputs}
         self.take_over()
@@ -72,8 +73,10 @@ def test_a_record_after_a_later_claim_does_not_count() -> None:
 
 @pytest.mark.parametrize("nodes", range(1, 8))
 def test_placement_is_even_and_mostly_stays(nodes: int) -> None:
-    tasks, names = [str(at) for at in range(65)], [f"n{at}" for at in range(nodes + 1)]
-    before, after = place(tasks, names[:-1]), place(tasks, names[::-1])
+    tasks = [str(at) for at in range(65)]
+    names = [f"n{at}" for at in range(nodes + 1)]
+    before = place(tasks, names[:-1])
+    after = place(tasks, names[::-1])
     loads = Counter(after.values())
     assert len(after) == 65 and max(loads.values()) - min(loads[name] for name in names) <= 1
     assert sum(before[task] != after[task] for task in tasks) <= 2 * max(loads.values())
@@ -85,7 +88,9 @@ def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
         graph.pipe(NUMBERS).window(width=10, aggregate=mean()).into(MEANS)
         graph.pipe(NUMBERS).start_with(7).scan(lambda total, one: total + one, 0).into(TOTALS)
 
-    chance, host, alone = random.Random(seed), Host(singleton(build)), Graph(name="hub")
+    chance = random.Random(seed)
+    host = Host(singleton(build))
+    alone = Graph(name="hub")
     expected: dict[Route[Any], list[Event[Any]]] = {MEANS: [], TOTALS: []}
     for r, found in expected.items():
         alone.observe(r, found.append)
@@ -125,7 +130,8 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
     def old(graph: Graph) -> object:
         return graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
 
-    host, source = Host(singleton(old)), Graph()
+    host = Host(singleton(old))
+    source = Graph()
     host.graph.task.take(rows, [source.publish(rows, [1, 2])])
     host.commit()
     host.spec = singleton(lambda graph: (graph.connect(NUMBERS, TOTALS), old(graph)))
@@ -136,7 +142,8 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
 
 
 def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
-    wiring, source = Wiring.of("test", lambda graph: graph.connect(NUMBERS, TOTALS), None), Graph()
+    wiring = Wiring.of("test", lambda graph: graph.connect(NUMBERS, TOTALS), None)
+    source = Graph()
     events = [source.publish(NUMBERS, at, key=str(at)) for at in range(-20, 20)]
     ways: list[Key] = [None, value, int, str]
     inboxes = set()
@@ -167,23 +174,29 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
     host = Host(queue_spec(QueueSettings.of("test", NUMBERS, rules, TOTALS, None, None)))
     alone = Graph(clock=host.clock)
     box = alone.mailbox("test", rules, schema=Schema.int())
-    consumer, acked, after = box.consumer(), list[int](), 0
+    consumer = box.consumer()
+    acked = list[int]()
+    after = 0
     for at in range(150):
-        key, qos = chance.choice("abc"), chance.randrange(3)
+        key = chance.choice("abc")
+        qos = chance.randrange(3)
         box.publish(at, key=key, qos=qos)
         host.queue.take(NUMBERS, [alone.publish(NUMBERS, at, key=key, qos=qos)])
-    who, incarnation = ("test", "consumers", "one"), host.graph.origin.incarnation
+    who = ("test", "consumers", "one")
+    incarnation = host.graph.origin.incarnation
     while box.snapshot().depth:
         host.commit(0.125)
         query = LeaseQuery(*who, b"", 1, after, incarnation)
         host.queue.join(query)
-        expected, leased = consumer.receive_nowait(), host.queue.lease(query)
+        expected = consumer.receive_nowait()
+        leased = host.queue.lease(query)
         host.commit()
         host.take_over()
         assert host.queue.lease(query) == leased and bool(leased.leases) == (expected is not None)
         if expected is None:
             continue
-        (job,), ((after, attempt, _),) = unpack_events(NUMBERS, leased.jobs), leased.leases
+        (job,) = unpack_events(NUMBERS, leased.jobs)
+        ((after, attempt, _),) = leased.leases
         assert (job.value, job.taints, attempt) == (expected.value, expected.event.taints, expected.attempt)
         if (luck := chance.random()) < 0.1:
             continue
@@ -203,7 +216,8 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
 
 
 def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> None:
-    host, source = Host(queue_spec(QueueSettings.of("test", ALARMS, None, None, None, None))), Graph()
+    host = Host(queue_spec(QueueSettings.of("test", ALARMS, None, None, None, None)))
+    source = Graph()
     host.queue.take(ALARMS, [source.publish(ALARMS, text) for text in ("x" * 300_000, "small")])
     for attempt, member in enumerate(("dies", "next"), 1):
         query = LeaseQuery("test", "consumers", member, b"", 5, 0, b"")

@@ -39,7 +39,8 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
             node.graph.publish(NUMBERS, number)
             job = await asyncio.wait_for(jobs.areceive(), WAIT_S)
             await job.ack(job.value**2)
-        totals, squares = collect(panel, TOTALS), collect(panel, SQUARES)
+        totals = collect(panel, TOTALS)
+        squares = collect(panel, SQUARES)
         await eventually(lambda: min(len(totals), len(squares)) >= number)
     return values(totals), values(squares)
 
@@ -59,14 +60,16 @@ async def test_tokens_rise_if_a_copy_from_before_two_rebuilds_is_restored(tmp_pa
     async with founded(tmp_path, "hub") as machines:
         await machines.stop("hub")
         shutil.copytree(tmp_path / "hub", tmp_path / "backup")
-        index, policy = 0, b""
+        index = 0
+        policy = b""
         for from_copy in (False, False, True):
             if from_copy:
                 shutil.rmtree(tmp_path / "hub")
                 shutil.move(tmp_path / "backup", tmp_path / "hub")
             await asyncio.to_thread(rebuild, machines.context("hub"), "hub", LOCK, newer_policy=policy)
             await machines.start("hub")
-            before, index = index, await machines.nodes["hub"].control_log.put("app/hub/x", b"")
+            before = index
+            index = await machines.nodes["hub"].control_log.put("app/hub/x", b"")
             assert before < index < 1 << 49
             policy = machines.control("hub").policy_store.record.encode()
             await machines.stop("hub")

@@ -13,7 +13,9 @@ load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name
 
 
 async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() -> None:
-    sensor, graph, asked = Graph(), Graph(), list[str]()
+    sensor = Graph()
+    graph = Graph()
+    asked = list[str]()
     windows = [
         graph.publish(means, 1, parents=[sensor.publish(load, 1) for _ in range(200)]) for _ in range(3)
     ]
@@ -39,7 +41,9 @@ async def test_a_producer_that_is_no_member_is_not_called_a_node() -> None:
 
 
 async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> None:
-    sensor, graph, asked = Graph(), Graph(), list[str]()
+    sensor = Graph()
+    graph = Graph()
+    asked = list[str]()
     parents = [*(sensor.publish(load, 1) for _ in range(600)), sensor.publish(means, 1)]
 
     async def ask(producer: bytes, event: str, depth: int) -> None:
@@ -53,11 +57,13 @@ async def test_an_unknown_cause_has_the_reason_that_applies() -> None:
     async def ask(*_: object) -> None:
         return None
 
-    sensor, graph = Graph(), Graph()
+    sensor = Graph()
+    graph = Graph()
     graph.flow.declare(load)
     event = graph.publish(alarm, 1, parents=[sensor.publish(load, 1)]).id
     walk = LineageWalk(graph, {}, lambda _: "b", ask).walk
-    forgotten, deep = await walk(event), await walk(event, depth=1)
+    forgotten = await walk(event)
+    deep = await walk(event, depth=1)
     hidden = filter_causes(forgotten, lambda route: "alarm" in route)
     reasons = [list(cause_lines(tree))[-1] for tree in (forgotten, deep, hidden)]
     assert reasons[0].endswith("retains it)") and "too deep" in reasons[1] and "not granted" in reasons[2]

@@ -66,7 +66,8 @@ def address(server: Endpoint, host: str = "127.0.0.1") -> str:
 def test_the_exit_code_is_what_the_node_says(
     endpoint: Endpoint, ready: bool, live: bool, option: list[str], code: int
 ) -> None:
-    endpoint.ready, endpoint.live = ready, live
+    endpoint.ready = ready
+    endpoint.live = live
     answer = CliRunner().invoke(
         app, ["node", "health", "--json", *option, "--health-listen", address(endpoint)]
     )

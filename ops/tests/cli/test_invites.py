@@ -28,10 +28,8 @@ async def test_a_node_owns_the_routes_of_the_owners_in_its_invite(tmp_path: Path
     async with founded(tmp_path, "hub") as machines:
         await join(await invite(machines, "edge", "--owner", "kiln", "--owner", "press"), tmp_path / "edge")
         await machines.start("edge")
-        book, tag = (
-            machines.nodes["hub"].session.runtime.book,
-            machines.nodes["edge"].session.runtime.identity.tag,
-        )
+        book = machines.nodes["hub"].session.runtime.book
+        tag = machines.nodes["edge"].session.runtime.identity.tag
         for owner in ("edge", "kiln", "press", "other"):
             assert book.decide(tag, Action.OWN, Address.of(owner, "oil", "bar")).allowed == (owner != "other")
 

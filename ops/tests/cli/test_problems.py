@@ -30,7 +30,8 @@ async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.member.audit_log.WRITE_S", 0.01)
     async with mesh.node("hub") as hub:
-        audit, write = hub.session.runtime.audit, hub.session.runtime.audit._append
+        audit = hub.session.runtime.audit
+        write = hub.session.runtime.audit._append
 
         def full(data: bytes) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -48,7 +49,8 @@ async def test_voters_that_did_not_answer_are_one_problem_and_none_once_they_do(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        credentials, ask = edge.session.credentials, edge.session.credentials._ask_keys
+        credentials = edge.session.credentials
+        ask = edge.session.credentials._ask_keys
         asked = list[int]()
 
         async def nobody(_: float) -> dict[str, object]:

@@ -71,7 +71,9 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages: list[float] = []
-    reconnected, send, stamp = asyncio.Event(), Sender._send, DurableLog.stamp
+    reconnected = asyncio.Event()
+    send = Sender._send
+    stamp = DurableLog.stamp
 
     async def send_later(sender: Sender) -> None:
         await reconnected.wait()
@@ -100,7 +102,8 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
 async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    silent, on_message = asyncio.Event(), EntryReader._on_message
+    silent = asyncio.Event()
+    on_message = EntryReader._on_message
     monkeypatch.setattr(EntryReader, "_on_message", lambda *args: silent.is_set() or on_message(*args))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)

@@ -159,7 +159,8 @@ async def test_what_a_page_shows_is_asked_for_without_the_rest(mesh: LocalMesh) 
 
 
 def test_watched_parts_stay_fresh_in_a_large_mesh_and_none_is_left_out() -> None:
-    schedule, watched = Schedule(), {("watched", "1"): STEP_S, ("watched", "2"): STEP_S}
+    schedule = Schedule()
+    watched = {("watched", "1"): STEP_S, ("watched", "2"): STEP_S}
     schedule.asked = {(kind, str(node)): 0.0 for kind in PERIODS_S for node in range(30)}
     for step in range(1, 700):
         due = schedule.due(step * STEP_S, watched, busy={("flow", "0")})

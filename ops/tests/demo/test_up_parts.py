@@ -18,7 +18,8 @@ from meshfold.ops.demo.wire_tap import MessageCounter
 @pytest.mark.parametrize("seed", range(20))
 def test_messages_are_counted_whatever_their_payload_says_and_however_they_are_cut(seed: int) -> None:
     chance = random.Random(seed)
-    stream, messages = b"", 0
+    stream = b""
+    messages = 0
     for _ in range(50):
         payload = chance.choice((b"", b"PUB a 3\r\nabc\r\n", b"\r\nMSG x 1 9\r\n", chance.randbytes(300)))
         stream += chance.choice(
@@ -30,7 +31,9 @@ def test_messages_are_counted_whatever_their_payload_says_and_however_they_are_c
         )
         messages += 1
         stream += chance.choice((b"", b"PING\r\n", b"+OK\r\n", b'INFO {"a":"MSG x 1"}\r\n'))
-    counter, found, at = MessageCounter(), 0, 0
+    counter = MessageCounter()
+    found = 0
+    at = 0
     while at < len(stream):
         step = chance.randrange(1, 60)
         found += counter.feed(stream[at : at + step])

@@ -12,7 +12,8 @@ from separate_folders import LOCK, founded
 
 
 async def test_a_wrong_key_a_damaged_file_and_a_folder_in_use_are_refused(tmp_path: Path) -> None:
-    wrong, target = RootLock(key=bytes(32)), tmp_path / "new" / "hub"
+    wrong = RootLock(key=bytes(32))
+    target = tmp_path / "new" / "hub"
     async with founded(tmp_path, "hub"):
         for name in ("audit.log.1", "durable.db-wal"):
             (tmp_path / "hub/nodes/hub" / name).touch()

@@ -15,7 +15,8 @@ from separate_folders import LOCK
 def test_a_server_is_named_after_its_address_and_never_renamed(tmp_path: Path) -> None:
     init_mesh(tmp_path / "hub", LOCK, mesh="plant", voters=["hub"], url="nats://127.0.0.1:4222")
     accounts = AuthorityFolder.open(tmp_path / "hub/authority").accounts
-    config, unit = tmp_path / "nats.conf", tmp_path / "unit"
+    config = tmp_path / "nats.conf"
+    unit = tmp_path / "unit"
 
     def name_among(*hosts: str) -> str:
         config.write_text(cluster_config(accounts, ",".join(f"nats://{host}:4222" for host in hosts)))

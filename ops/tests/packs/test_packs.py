@@ -219,7 +219,8 @@ def test_r43_a_disk_that_fails_at_any_step_leaves_no_half_pack(
 
     monkeypatch.setattr(os, "fsync", fsync)
     for step in range(1, 16):
-        packs, left = Packs(tmp_path / str(step), trust=[key.public]), step
+        packs = Packs(tmp_path / str(step), trust=[key.public])
+        left = step
         with pytest.raises(ConfigError, match="No space"):
             packs.load(data)
         assert packs.ids() == []
@@ -265,7 +266,8 @@ def test_r43_hostile_wasm_fails_its_tick_only(
 
 
 def test_r43_wasm_imports_only_declared_effects(tmp_path: Path, key: PackKey, packs: Packs) -> None:
-    body, declared = "(f64.store (local.get $out) (call $f)) (i32.const 1)", 'effects = ["random"]'
+    body = "(f64.store (local.get $out) (call $f)) (i32.const 1)"
+    declared = 'effects = ["random"]'
     imports = '(import "meshfold" "random" (func $f (result f64)))'
     for text, more in ((imports, ""), (imports.replace("meshfold", "wasi_snapshot_preview1"), declared)):
         with pytest.raises(PackRefused, match="imports"):

@@ -88,7 +88,8 @@ class OsFile:
         rest = memoryview(data)
         while rest:
             written = os.pwrite(self._descriptor, rest, at)
-            rest, at = rest[written:], at + written
+            rest = rest[written:]
+            at = at + written
 
     def truncate(self, size: int) -> None:
         """Set the length of the file; new bytes are zero."""

@@ -75,7 +75,8 @@ class Elections:
                 group=status.group,
             )
         if status.term != self._term:
-            self._term, self._table = status.term, LeaseTable(self.timing, self._now_ns())
+            self._term = status.term
+            self._table = LeaseTable(self.timing, self._now_ns())
         return self._table
 
     async def _known(self, name: str) -> tuple[LeaseTable, int]:
@@ -123,9 +124,11 @@ class Elections:
         if len(known) >= ELECTIONS_EACH_MAX:
             own = [key for key, one in known.items() if _read(key, one.value).id == asker.id]
         if len(own) >= ELECTIONS_EACH_MAX:
-            whose, crowd = f"{asker.name} leads", own
+            whose = f"{asker.name} leads"
+            crowd = own
         elif len(known) >= ELECTIONS_MAX:
-            whose, crowd = "this mesh already has leaders for", list(known)
+            whose = "this mesh already has leaders for"
+            crowd = list(known)
         else:
             return
         idle = [name for name in table.idle(self._now_ns()) if PREFIX + name in crowd]

@@ -76,7 +76,8 @@ class KeyValues:
         """
         self.applied = index
         result = None if command is None else self._apply(index, command)
-        grown, self._grown = self._grown, asyncio.Event()
+        grown = self._grown
+        self._grown = asyncio.Event()
         grown.set()
         return result
 
@@ -182,5 +183,6 @@ class KeyValues:
         self._history.clear()
         self._history_bytes = 0
         self.applied = self._forgotten = snapshot.index
-        grown, self._grown = self._grown, asyncio.Event()
+        grown = self._grown
+        self._grown = asyncio.Event()
         grown.set()

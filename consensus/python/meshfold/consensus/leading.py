@@ -117,7 +117,8 @@ class Leading:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         assert task is not None
         # As in asyncio.timeout: only a cancellation by this object becomes NotLeader.
         ours = self._cut and task.uncancel() <= self._cancelling

@@ -159,9 +159,11 @@ class LogStore:
 
     def _recover(self, recover_to: int | None) -> None:
         assert self._hard is not None
-        hard, names = self.hard, self._disk.names()
+        hard = self.hard
+        names = self._disk.names()
         generation = hard.generation if hard.version else self._newest(names)
-        log_name, snapshot_name = f"log.{generation}", f"snapshot.{generation}"
+        log_name = f"log.{generation}"
+        snapshot_name = f"snapshot.{generation}"
         if log_name not in names and hard.version > 0:
             raise self._damaged(log_name, 0, "is missing", "restore the folder from a backup")
         self._log = self._disk.open(log_name)
@@ -178,7 +180,8 @@ class LogStore:
             whole = scan(data, self.base_index)
             if not whole.clean and whole.end < min(hard.acked, recover_to):
                 raise self._damaged_below(log_name, whole.end, hard.acked)
-        self.entries, self._ends = list(whole.entries), list(whole.ends)
+        self.entries = list(whole.entries)
+        self._ends = list(whole.ends)
         self._log.truncate(whole.end)
         if whole.end > hard.acked:
             # After a failed sync, the system may have this data in memory only and consider it written. So write it again.
@@ -285,7 +288,8 @@ class LogStore:
         :raises OSError: if writing failed. If only the disk was full, the store is as it was before
         """
         assert self._log is not None and self._hard is not None
-        length, count = self.log_bytes, len(self.entries)
+        length = self.log_bytes
+        count = len(self.entries)
         try:
             self._write(entries)
         except OSError as error:
@@ -327,7 +331,8 @@ class LogStore:
         assert self._log is not None and self._hard is not None
         generation = self.hard.generation + 1
         records = [encode_entry(entry) for entry in kept]
-        old_log, fresh = self._log, self._disk.open(f"log.{generation}")
+        old_log = self._log
+        fresh = self._disk.open(f"log.{generation}")
         try:
             fresh.truncate(0)
             fresh.write(b"".join(records), 0)
@@ -349,7 +354,9 @@ class LogStore:
                 acked=sum(map(len, records)),
                 acked_index=kept[-1].index if kept else snapshot.index,
             )
-        self._log, self.snapshot, self.entries = fresh, snapshot, list(kept)
+        self._log = fresh
+        self.snapshot = snapshot
+        self.entries = list(kept)
         self._ends = list(accumulate(map(len, records)))
         old_log.close()
         for name in (f"log.{generation - 1}", f"snapshot.{generation - 1}"):

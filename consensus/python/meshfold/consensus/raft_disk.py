@@ -24,7 +24,8 @@ def pack(index: int, term: int, members: bytes, state: bytes) -> Snapshot:
 def unpack(snapshot: Snapshot) -> tuple[bytes, Snapshot]:
     """Return the members, and a snapshot that contains only the control state."""
     (length,) = struct.unpack_from(">I", snapshot.state)
-    members, state = snapshot.state[4 : 4 + length], snapshot.state[4 + length :]
+    members = snapshot.state[4 : 4 + length]
+    state = snapshot.state[4 + length :]
     return members, Snapshot(snapshot.index, snapshot.term, state)
 
 

@@ -198,7 +198,9 @@ class RaftLog(LogChanges):
         A false report is safe. Voters that hear the leader ignore the pre-vote, and a new leader waits for the leases of the old
         one in any case (`LeaseTiming.inherited_ns`).
         """
-        raft, gone, term = self._raft, self.leader, self._raft.term
+        raft = self._raft
+        gone = self.leader
+        term = self._raft.term
         others = [one for one in raft.members[0] if one != gone]
         if gone is None or raft.id not in others:
             return
@@ -278,7 +280,8 @@ class RaftLog(LogChanges):
                     await self._persist(loop, ready)
                     self._do(ready)
                 await self._compact(loop)
-                changed, self._changed = self._changed, asyncio.Event()
+                changed = self._changed
+                self._changed = asyncio.Event()
                 changed.set()
         except OSError as error:
             self._end(
@@ -360,7 +363,8 @@ class RaftLog(LogChanges):
         if not leads:
             self._rounds.clear()
             return
-        number, answered = self._raft.round, self._raft.quorum_round
+        number = self._raft.round
+        answered = self._raft.quorum_round
         if not self._rounds or self._rounds[-1].number < number:
             self._rounds.append(_Round(number, self._clock.now()[1]))
         while self._rounds[0].number < answered:
@@ -371,7 +375,8 @@ class RaftLog(LogChanges):
 
         :raises OSError: if the disk failed and its content is unknown
         """
-        length, index = self._store.log_bytes, self.state.applied
+        length = self._store.log_bytes
+        index = self.state.applied
         if (
             length < max(COMPACT_BYTES, 2 * self.state.bytes, self._compact_at)
             or index <= self._store.base_index
@@ -476,7 +481,8 @@ class RaftLog(LogChanges):
                     # The leadership is being transferred, or too many entries are in flight.
                     await asyncio.sleep(RETRY_S)
                     self._check()
-                self._commands[index], self._commands_term = waiting, self._raft.term
+                self._commands[index] = waiting
+                self._commands_term = self._raft.term
                 self._react()
                 return await waiting
         except TimeoutError:

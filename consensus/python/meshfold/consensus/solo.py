@@ -189,7 +189,8 @@ class SoloLog(LogChanges):
 
     async def _write_batch(self, batch: list[_Waiting]) -> None:
         loop = asyncio.get_running_loop()
-        first, term = self._store.last_index + 1, self._store.hard.term
+        first = self._store.last_index + 1
+        term = self._store.hard.term
         entries = [
             Entry(first + at, term, Kind.COMMAND, waiting.command.encode())
             for at, waiting in enumerate(batch)
@@ -232,7 +233,8 @@ class SoloLog(LogChanges):
         snapshot = self.state.dump(self._store.hard.term)
         try:
             await loop.run_in_executor(self._thread, self._store.compact, snapshot)
-            self._compact_at, self.compaction_failed = COMPACT_BYTES, None
+            self._compact_at = COMPACT_BYTES
+            self.compaction_failed = None
         except OSError as error:
             # The log stays valid without the compaction. Try again when it has grown further.
             self._compact_at = 2 * self._store.log_bytes

@@ -96,7 +96,9 @@ class Graph(Kernel):
         )
         # The graph holds the state of its features. The feature objects are made on access: they refer to the graph, and
         # storing them would make a reference cycle.
-        self._settings, self._links, self._states = FlowSettings(), {}, {}
+        self._settings = FlowSettings()
+        self._links = {}
+        self._states = {}
         held: weakref.ref[Graph] = weakref.ref(self)
         self._access = Access(partial(_read, held, now_ns), partial(_read, held, wall_ns))
         return self

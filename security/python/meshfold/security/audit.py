@@ -117,7 +117,8 @@ def read_audit(lines: Iterable[bytes], node_pub: bytes, *, first: bool = True) -
             document = json.loads(line)
             if len(line) > LINE_BYTES_MAX or _line(document) != line:
                 raise ValueError
-            prev, is_head = str(document["prev"]), "head" in document
+            prev = str(document["prev"])
+            is_head = "head" in document
             seq = int(document["head" if is_head else "seq"])
         except (ValueError, KeyError, TypeError):
             report.broken = f"line {number} is not a valid line of an audit log"
@@ -137,7 +138,8 @@ def read_audit(lines: Iterable[bytes], node_pub: bytes, *, first: bool = True) -
             report.broken = f"line {number}: a head for entry {seq} follows entry {report.seq}"
             return report
         known = True
-        report.seq, report.prev = seq, _hash(line)
+        report.seq = seq
+        report.prev = _hash(line)
         if is_head:
             report.signed_to = seq
         else:

@@ -58,7 +58,8 @@ def matches(pattern: str, address: Address) -> bool:
 
 def pattern_covers(parent: str, child: str) -> bool:
     """Return whether `parent` matches every address that `child` matches."""
-    above, below = parent.split("."), child.split(".")
+    above = parent.split(".")
+    below = child.split(".")
     if above[-1] != ">":
         return above == below
     # `a.>` matches addresses with at least one more token. The `>` of the child counts as a token.

@@ -85,7 +85,8 @@ def decode_caveats(data: bytes) -> tuple[Caveat, ...]:
     found: list[Caveat] = []
     at = 0
     while at < len(data):
-        kind, size = data[at], data[at + 1] if at + 1 < len(data) else 256
+        kind = data[at]
+        size = data[at + 1] if at + 1 < len(data) else 256
         form = _FORMS.get(kind)
         if form is None:
             # An unknown limit cannot be enforced, so the capability must not be used.

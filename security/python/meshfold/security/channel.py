@@ -66,7 +66,8 @@ class KeyShare:
         del self._private
         info = b"".join((b"MC1 keys", bytes([suite]), *asker, *answerer))
         raw = HKDF(SHA256(), 80, cluster, info).derive(secret)
-        requests, answers = SectionKey(suite, raw[:32]), SectionKey(suite, raw[32:64])
+        requests = SectionKey(suite, raw[:32])
+        answers = SectionKey(suite, raw[32:64])
         keys = (requests, answers) if asks else (answers, requests)
         return Channel(raw[64:], keys, ours, theirs, self._made_ms)
 
@@ -80,7 +81,8 @@ class Channel(Guarded):
         super().__init__()
         self.id = name
         #: tag and incarnation of the other side
-        self.peer, self.incarnation = tag_of(theirs.node_pub), theirs.incarnation
+        self.peer = tag_of(theirs.node_pub)
+        self.incarnation = theirs.incarnation
         self.begun_ms = begun_ms
         #: when the last request was accepted; 0 if none was
         self.used_ms = 0
@@ -88,8 +90,10 @@ class Channel(Guarded):
         self._keys: tuple[SectionKey, ...] = keys
         self._tag = tag_of(ours.node_pub)
         self._sent = 0
-        #: the highest counter that was accepted, and a bit for each one below it
-        self._top, self._seen = 0, 1
+        #: the highest counter that was accepted
+        self._top = 0
+        #: a bit for each counter up to the highest
+        self._seen = 1
 
     def seal_request(self, kind: int, body: bytes, subject: str, now_ms: int) -> bytes:
         """Encrypt a request."""
@@ -121,7 +125,8 @@ class Channel(Guarded):
         if now_ms - self.begun_ms - age_ms > CLOCK_MS_MAX:
             raise FrameRejected("age", "the request was held back")
         if behind < 0:
-            self._top, self._seen = counter, (self._seen << min(-behind, WINDOW) | 1) & _WINDOW_BITS
+            self._top = counter
+            self._seen = (self._seen << min(-behind, WINDOW) | 1) & _WINDOW_BITS
         else:
             self._seen |= 1 << behind
         self.used_ms = now_ms
@@ -140,7 +145,8 @@ class Channel(Guarded):
         :raises FrameRejected: with reason `tag` if it is not authentic, or answers another request
         """
         self.check_fork()
-        head, sealed = answer[: _ANSWER_HEADER.size], answer[_ANSWER_HEADER.size :]
+        head = answer[: _ANSWER_HEADER.size]
+        sealed = answer[_ANSWER_HEADER.size :]
         counter = int.from_bytes(head[len(ANSWER) :])
         body = self._keys[1].open(counter, sealed, head + request[: REQUEST_HEADER.size])
         if body is None:

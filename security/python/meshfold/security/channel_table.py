@@ -97,6 +97,7 @@ def open_reset(reset: bytes, request: bytes, node_pub: bytes) -> int:
 
     :raises FrameRejected: with reason `sig` if the node did not sign it for this request
     """
-    head, signature = reset[: len(RESET) + 8], reset[len(RESET) + 8 :]
+    head = reset[: len(RESET) + 8]
+    signature = reset[len(RESET) + 8 :]
     verify(node_pub, RESET_DOMAIN, head + request[: REQUEST_HEADER.size], signature)
     return int.from_bytes(head[len(RESET) :])

@@ -66,7 +66,8 @@ class _Whole:
     __slots__ = ("count", "digest", "parts", "size_bytes")
 
     def __init__(self, count: int, digest: bytes) -> None:
-        self.count, self.digest = count, digest
+        self.count = count
+        self.digest = digest
         self.parts: dict[int, bytes] = {}
         self.size_bytes = 0
 

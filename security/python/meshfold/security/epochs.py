@@ -172,10 +172,14 @@ class Epochs:
     def span(self, tokens: tuple[str, ...], at_ms: int) -> tuple[Vector, int, int]:
         """Return the vector that a sender uses at a time, and from when until when it is used, in ms since 1970."""
         line = self.timeline(tokens)
-        current, since_ms, until_ms = line[0][1], 0, _FORWARD_MS
+        current = line[0][1]
+        since_ms = 0
+        until_ms = _FORWARD_MS
         for from_ms, vector in line:
             if from_ms <= at_ms:
-                current, since_ms, until_ms = vector, from_ms, _FORWARD_MS
+                current = vector
+                since_ms = from_ms
+                until_ms = _FORWARD_MS
             elif until_ms == _FORWARD_MS:
                 until_ms = from_ms
         return current, since_ms, until_ms
@@ -206,7 +210,8 @@ class Epochs:
         """
         last = self.timeline(path)[-1][1]
         while last[-1] >= EPOCH_MAX and path:
-            path, last = path[:-1], last[:-1]
+            path = path[:-1]
+            last = last[:-1]
         if last[-1] >= EPOCH_MAX:
             raise FrameRejected(
                 "epoch", "the root is at its last epoch, so no further key rotation is possible"

@@ -30,7 +30,8 @@ class FreshnessNonce:
         age_ms = now_ms - self._made_ms
         if not self._newest or age_ms > LIFE_MS:
             self._before = self._newest if age_ms <= 2 * LIFE_MS else b""
-            self._newest, self._made_ms = os.urandom(NONCE_BYTES), now_ms
+            self._newest = os.urandom(NONCE_BYTES)
+            self._made_ms = now_ms
         return self._newest
 
     def proves(self, nonce: bytes, now_ms: int) -> bool:

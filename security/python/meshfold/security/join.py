@@ -186,10 +186,13 @@ def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey)
     inner = unwrap(data[16:], [enrol_private], REQUEST_DOMAIN + token.cluster + token.id, "the join request")
     if len(inner) != BODY_BYTES + MAC_BYTES:
         raise FrameRejected("short", "the join request has a wrong length")
-    body, mac = inner[:BODY_BYTES], inner[BODY_BYTES:]
+    body = inner[:BODY_BYTES]
+    mac = inner[BODY_BYTES:]
     if not hmac.compare_digest(mac, _mac(token.key(b"request"), _transcript(token, body))):
         raise FrameRejected("tag", "the token was changed, or is not the one that was issued", body=body)
-    node_pub, wrap_pub, login_pub = body[:32], body[32:64], body[64:96]
+    node_pub = body[:32]
+    wrap_pub = body[32:64]
+    login_pub = body[64:96]
     check_x25519_public(wrap_pub)
     check_ed25519_public(login_pub)
     verify(node_pub, REQUEST_DOMAIN, token.cluster + token.id + body[:112], body[112:])
@@ -232,11 +235,9 @@ def open_answer(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> t
     inner = unwrap(data[1:], keys.wrap_privates[:1], info, "the join answer")
     if len(inner) < 64 + MAC_BYTES:
         raise FrameRejected("short", "the join answer is too short")
-    document, signature, mac = (
-        inner[: -64 - MAC_BYTES],
-        inner[-64 - MAC_BYTES : -MAC_BYTES],
-        inner[-MAC_BYTES:],
-    )
+    document = inner[: -64 - MAC_BYTES]
+    signature = inner[-64 - MAC_BYTES : -MAC_BYTES]
+    mac = inner[-MAC_BYTES:]
     if not hmac.compare_digest(
         mac, _mac(token.key(b"answer"), _transcript(token, body), document, signature)
     ):
@@ -256,8 +257,10 @@ def check_answer_signature(
 
 def _refusal(data: bytes, token: JoinToken, body: bytes) -> Exception:
     reader = Reader(data[1:])
-    code, text = reader.text(), reader.text()
-    said, mac = data[1 : 1 + reader.at], reader.take(MAC_BYTES)
+    code = reader.text()
+    text = reader.text()
+    said = data[1 : 1 + reader.at]
+    mac = reader.take(MAC_BYTES)
     reader.end()
     if not hmac.compare_digest(mac, _mac(token.key(b"answer"), b"refused", token.id + body, said)):
         return FrameRejected("tag", "the refusal is not from the token's issuer")

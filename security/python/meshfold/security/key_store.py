@@ -151,7 +151,8 @@ class KeyStore(Guarded):
     def _keep_outside(self, key_class: str, tokens: tuple[str, ...], epoch: int, key: bytes) -> None:
         if self.folder is not None:
             stem = self._name(key_class, tokens, epoch)
-            file_key, nonce = os.urandom(32), os.urandom(12)
+            file_key = os.urandom(32)
+            nonce = os.urandom(12)
             destroy(self.folder / f"{stem}.key")
             _write(self.folder / f"{stem}.name", "\n".join((key_class, str(epoch), *tokens)).encode())
             sealed = ChaCha20Poly1305(file_key).encrypt(nonce, key, stem.encode())

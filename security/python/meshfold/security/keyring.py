@@ -317,7 +317,8 @@ def _read_body(body: bytes) -> tuple[_Members, dict[Slot, bytes]]:
             )
         tokens = tuple(reader.text() for _ in range(n_tokens))
         vector: Vector = struct.unpack(f">{n_tokens + 1}H", reader.take(2 * (n_tokens + 1)))
-        kc, key = reader.take(32), reader.take(32)
+        kc = reader.take(32)
+        key = reader.take(32)
         if commitment(key_class, tokens, vector, key) != kc:
             place = ".".join(tokens) or ">"
             raise FrameRejected("commit", f"the key of {place} does not match its commitment")

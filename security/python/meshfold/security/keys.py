@@ -168,7 +168,8 @@ def check_random_source() -> None:
 
     :raises ConfigError: if it does
     """
-    first, second = os.urandom(SECRET_BYTES), os.urandom(SECRET_BYTES)
+    first = os.urandom(SECRET_BYTES)
+    second = os.urandom(SECRET_BYTES)
     if first == second or len(set(first)) < 4 or len(set(second)) < 4:
         raise ConfigError(
             "the random source of this machine repeats itself, so no key was generated",
@@ -179,7 +180,8 @@ def check_random_source() -> None:
 
 def _finish_rotation(directory: Path) -> None:
     """Replace the old wrapping key by a complete new one, if an earlier run ended before it did that."""
-    path, coming = directory / "wrap.key", directory / WRAP_COMING
+    path = directory / "wrap.key"
+    coming = directory / WRAP_COMING
     if coming.exists() and coming.stat().st_size == SECRET_BYTES:
         destroy(path)
         coming.rename(path)

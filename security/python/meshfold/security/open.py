@@ -116,7 +116,8 @@ class Opener(Guarded):
         self._stale_until_ms = 0
         self.replay = ReplayGuard()
         #: chunks of incomplete batches: of live frames, and of recordings
-        self.chunks, self._old_chunks = Reassembly(), Reassembly()
+        self.chunks = Reassembly()
+        self._old_chunks = Reassembly()
         self.starts = StartBook()
 
     def restore_windows(self, saved: bytes | None) -> None:
@@ -254,7 +255,8 @@ class Opener(Guarded):
         :raises KeyMissing: if the frame is authentic, and this node has no key for it
         """
         header, sealed = self.verify_stored(address, frame, sender, secrecy, form)
-        wanted, key_of = form if payloads else "m", key_of or self._keyring.recorded_key
+        wanted = form if payloads else "m"
+        key_of = key_of or self._keyring.recorded_key
         return Opened(
             header,
             sender,
@@ -265,7 +267,8 @@ class Opener(Guarded):
         self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"
     ) -> tuple[Header, tuple[bytes, bytes]]:
         """Make the checks of `open_stored` that need no key. Return the header and the sealed sections."""
-        header, bound = Header.parse(frame), stored_address(address)
+        header = Header.parse(frame)
+        bound = stored_address(address)
         if header.kind not in (FrameKind.EVENT, FrameKind.CHUNK):
             raise FrameRejected("kind", header.kind.name)
         self._check_flags(header, secrecy == "none", False)
@@ -416,7 +419,9 @@ class Opener(Guarded):
         self, address: Address, frame: bytes, opened: Opened, decision: Decision, window: tuple[bytes, ...]
     ) -> None:
         """Expect more frames like one that was just accepted."""
-        header, sender, ring = opened.header, opened.sender, self._keyring
+        header = opened.header
+        sender = opened.sender
+        ring = self._keyring
         vector, _, until_ms = ring.epochs.span(address.tokens, header.hlc >> 16)
         sealed = header.kind is FrameKind.EVENT and header.flags & _SEALED == _SEALED
         if not sealed or vector != unpack_vector(header.key_epochs):
@@ -585,7 +590,8 @@ class Opener(Guarded):
             stale = self._check_control(header, boxed, any_time)
             replay = (b"c", sender.tag, header.incarnation)
             self.replay.check(replay, header.frame_ctr)
-            raw, sealed = frame[:HEADER_BYTES], frame[HEADER_BYTES:-SIGNATURE_BYTES]
+            raw = frame[:HEADER_BYTES]
+            sealed = frame[HEADER_BYTES:-SIGNATURE_BYTES]
             info = box_info(raw, subject)
             verify(sender.node_pub, SIG_DOMAIN, info + sealed, frame[-SIGNATURE_BYTES:])
             body = self._unbox(sealed, info) if boxed else self._unseal(sealed, info, header, sender)

@@ -70,7 +70,8 @@ class Prediction:
         :raises FrameRejected: with reason `inflate`
         """
         middle = HEADER_BYTES + header.meta_len
-        raw, sealed = frame[:HEADER_BYTES], frame[middle:-SIGNATURE_BYTES]
+        raw = frame[:HEADER_BYTES]
+        sealed = frame[middle:-SIGNATURE_BYTES]
         if not self.public.holds(
             frame[-SIGNATURE_BYTES:], self.signed + frame[:middle] + sha256(sealed).digest()
         ):

@@ -38,7 +38,9 @@ class _Window:
     __slots__ = ("bits", "seq", "top")
 
     def __init__(self, top: int = -1, bits: int = 0, seq: int = 0) -> None:
-        self.top, self.bits, self.seq = top, bits, seq
+        self.top = top
+        self.bits = bits
+        self.seq = seq
 
 
 def _sender(key: Key) -> bytes:
@@ -190,7 +192,8 @@ class ReplayGuard:
             if len(key) < 3:
                 raise FrameRejected("format", "replay windows")
             window = self._use(key)
-            window.top, window.seq = top, seq
+            window.top = top
+            window.seq = seq
             window.bits = int.from_bytes(reader.take(WINDOW // 8), "big")
         return bool(clean)
 

@@ -60,7 +60,8 @@ def unseal_secret(sealed: bytes, *, passphrase: bytes | None = None, key: bytes 
     if sealed[3] != kind:
         needed = "a passphrase" if sealed[3] == PASSPHRASE else "a key file"
         raise ConfigError(f"the secret is encrypted with {needed}", fix=f"give {needed}", item="sealed")
-    head, nonce = sealed[:HEAD_BYTES], sealed[HEAD_BYTES : HEAD_BYTES + NONCE_BYTES]
+    head = sealed[:HEAD_BYTES]
+    nonce = sealed[HEAD_BYTES : HEAD_BYTES + NONCE_BYTES]
     try:
         return ChaCha20Poly1305(_key(kind, head[4:], lock)).decrypt(
             nonce, sealed[HEAD_BYTES + NONCE_BYTES :], head

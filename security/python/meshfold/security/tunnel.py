@@ -75,7 +75,10 @@ class Tunnel(Guarded):
 
     def __init__(self, keys: NodeKeys, card: Card, secret: bytes, admit: Callable[[Card], None]) -> None:
         super().__init__()
-        self._keys, self._card, self._secret, self._admit = keys, card, secret, admit
+        self._keys = keys
+        self._card = card
+        self._secret = secret
+        self._admit = admit
         self.id = link_id(secret)
         self._private = X25519PrivateKey.generate()
         self._share = self._private.public_key().public_bytes_raw()
@@ -87,7 +90,8 @@ class Tunnel(Guarded):
         self._ciphers: tuple[SectionKey, ...] = ()
         #: never begins anew, so no nonce repeats even if the other end returns to an earlier share
         self._sent = 0
-        self._top, self._seen = 0, 1
+        self._top = 0
+        self._seen = 1
 
     def _cipher(self, material: bytes, info: bytes) -> SectionKey:
         self.check_fork()
@@ -110,7 +114,8 @@ class Tunnel(Guarded):
         if signed is None or len(signed) != _HELLO.size + SIGNATURE_BYTES:
             raise FrameRejected("tag", "not a hello of this link")
         fields = _HELLO.unpack_from(signed)
-        card, (share, challenge, answer, known) = Card(*fields[:4]), fields[4:]
+        card = Card(*fields[:4])
+        (share, challenge, answer, known) = fields[4:]
         if card.cluster == self._card.cluster or share == self._share:
             raise FrameRejected("replay", "a hello of this site")
         verify(card.node_pub, HELLO_DOMAIN, self.id + signed[: _HELLO.size], signed[_HELLO.size :])
@@ -124,12 +129,16 @@ class Tunnel(Guarded):
 
     def _agree(self, card: Card, share: bytes) -> None:
         shared = self._private.exchange(X25519PublicKey.from_public_bytes(share))
-        ours, theirs = b"".join((*self._card, self._share)), b"".join((*card, share))
+        ours = b"".join((*self._card, self._share))
+        theirs = b"".join((*card, share))
         self._ciphers = tuple(
             self._cipher(shared, b"MT1 keys" + way) for way in (ours + theirs, theirs + ours)
         )
-        self.peer, self.peer_share, self._challenge = card, share, os.urandom(16)
-        self._top, self._seen = 0, 1
+        self.peer = card
+        self.peer_share = share
+        self._challenge = os.urandom(16)
+        self._top = 0
+        self._seen = 1
 
     def seal(self, body: bytes) -> bytes:
         """Encrypt a message. There must be a `peer`."""
@@ -150,7 +159,8 @@ class Tunnel(Guarded):
             raise FrameRejected("tag", "the message cannot be decrypted")
         behind = self._top - counter
         if behind < 0:
-            self._top, self._seen = counter, (self._seen << min(-behind, WINDOW) | 1) & ((1 << WINDOW) - 1)
+            self._top = counter
+            self._seen = (self._seen << min(-behind, WINDOW) | 1) & ((1 << WINDOW) - 1)
         elif behind >= WINDOW or self._seen >> behind & 1:
             raise FrameRejected("replay", "the message was seen before, or is too old to tell")
         else:
@@ -163,4 +173,6 @@ class Tunnel(Guarded):
 
     def erase(self) -> None:
         """Erase the keys."""
-        self._ciphers, self._secret, self._private = (), b"", X25519PrivateKey.generate()
+        self._ciphers = ()
+        self._secret = b""
+        self._private = X25519PrivateKey.generate()

@@ -236,7 +236,8 @@ class Access:
 
     def decide(self, principal: bytes, action: Action, address: Address) -> Decision:
         """Return whether the principal with this tag may take one action on a route now, and the reason."""
-        text, now = address.text, self.now()
+        text = address.text
+        now = self.now()
         if address.layer == "ephemeral":
             return Decision(Reason.NOT_GRANTED, "ephemeral routes are private")
         for tag, pattern, actions in self._denials:

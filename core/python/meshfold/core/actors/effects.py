@@ -101,10 +101,12 @@ def split_url(url: str) -> tuple[str, int]:
     """Return the host and the port of a URL. Raises the `WiringError` of `Effects.check_url`."""
     try:
         parts = urlsplit(url)
-        host, port = None if "@" in parts.netloc else parts.hostname, _PORTS[parts.scheme]
+        host = None if "@" in parts.netloc else parts.hostname
+        port = _PORTS[parts.scheme]
         port = parts.port or port
     except (ValueError, KeyError):
-        host, port = None, 0
+        host = None
+        port = 0
     if not host:
         raise WiringError(
             "the URL is not valid",

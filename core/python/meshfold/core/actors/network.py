@@ -114,7 +114,8 @@ class Network(Closing):
         self.name = name
         #: what `from_reflow` has changed or left out, a sentence for each
         self.import_report: list[str] = []
-        self._graph, self._effects = graph, effects
+        self._graph = graph
+        self._effects = effects
         self._runtime = Runtime(graph, name, store, placement)
         self._committed = Design(name, effects)
         #: the design of an edit that is not complete, by the thread that makes it
@@ -212,7 +213,8 @@ class Network(Closing):
 
         for option in options.keys() - LoadOptions.__annotations__.keys():
             raise unknown("option", option, LoadOptions.__annotations__)
-        graph, effects = options.get("graph") or Graph(), options.get("effects")
+        graph = options.get("graph") or Graph()
+        effects = options.get("effects")
         net = cls(
             graph, spec.name, store=options.get("store"), effects=effects, placement=options.get("placement")
         )
@@ -360,7 +362,8 @@ class Network(Closing):
         """
         self._runtime.require_outside()
         with self._lock:
-            thread, before = threading.get_ident(), self._design
+            thread = threading.get_ident()
+            before = self._design
             self._drafts[thread] = before.copy()
             try:
                 yield
@@ -374,7 +377,8 @@ class Network(Closing):
                 self._design.take_over(before)
             finally:
                 if before is self._committed:
-                    self._committed, self._slots = self._drafts.pop(thread), {}
+                    self._committed = self._drafts.pop(thread)
+                    self._slots = {}
 
     # Run
 
@@ -618,7 +622,8 @@ class Network(Closing):
 
     def _slot(self, port: str) -> Slot | None:
         """Return an input, or None if its actor has never run."""
-        slots, design = self._slots, self._design
+        slots = self._slots
+        design = self._design
         name, _, own = design.topology.find(port, In).rpartition(".")
         key = design.topology.members[name].key
         if key not in self._runtime.begun:

@@ -87,7 +87,8 @@ class Reports:
     def full(self, actor: str, port: str) -> None:
         """Report that a port has no credit, unless that was reported a moment ago."""
         if time.monotonic() - self._full_since > _FULL_EVERY_S:
-            self._full, self._full_since = set(), time.monotonic()
+            self._full = set()
+            self._full_since = time.monotonic()
         if (actor, port) not in self._full:
             self._full.add((actor, port))
             self.add(NetworkEvent(kind="full", actor=actor, port=port))
@@ -96,7 +97,8 @@ class Reports:
         """Iterate over the reports, until there was none for `timeout` seconds or the graph is closed."""
         left = timeout
         while True:
-            wait, began = _LOOK_S if left is None else min(left, _LOOK_S), time.monotonic()
+            wait = _LOOK_S if left is None else min(left, _LOOK_S)
+            began = time.monotonic()
             event = next(self._queue.blocking(wait), None)
             if event is not None:
                 left = timeout

@@ -243,7 +243,9 @@ class Sender(Generic[T]):
 
     def __init__(self, tick: Tick[Any], port: Out[T] | str) -> None:
         step = tick._step  # pyright: ignore[reportPrivateUsage] # a sender is a part of its tick
-        self._step, self._port, self._output = step, port, step.output(port)
+        self._step = step
+        self._port = port
+        self._output = step.output(port)
         self._tick = step.first_tick()
 
     def send(self, value: T, *, key: str | None = None, timeout: float | None = None) -> None:

@@ -58,7 +58,8 @@ class Columns:
         :raises PayloadGone: if only the metadata of the events was received
         :raises DecodeError: if the bytes of a remote producer are not valid values
         """
-        schema, data = self.route.schema, self._data
+        schema = self.route.schema
+        data = self._data
         if data is None:
             raise PayloadGone(
                 f"only the metadata of {self.route.text} was received",

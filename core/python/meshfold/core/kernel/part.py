@@ -77,7 +77,8 @@ class Part:
         made |= {edge.sink for edge in self._edges if edge.sink is not None}
         for part in self.parts:
             inner_read, inner_made = part._flow()
-            read, made = read | inner_read, made | inner_made
+            read = read | inner_read
+            made = made | inner_made
         return read, made
 
     def take(self, graph: GraphBase, edge: Edge) -> None:

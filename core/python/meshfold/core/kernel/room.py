@@ -27,7 +27,8 @@ async def room_on(graph: GraphBase, r: Route[Any], since: float) -> None:
     :raises Deadlock: if the wait could never end, because the code that would make room waits for room, too
     :raises QueueFull: if the full queue does not let producers wait this long
     """
-    loop, room = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    room = asyncio.Event()
     when_room(graph, partial(_set, loop, room), r)
     try:
         while not room.is_set():

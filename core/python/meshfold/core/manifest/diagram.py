@@ -18,7 +18,11 @@ __all__ = ("draw",)
 
 #: Largest number of boxes. Of a larger graph the first ones are drawn, with the number of missing ones.
 BOXES_MAX: Final = 500
-WIDTH, HEIGHT, GAP_X, GAP_Y, MARGIN = 230, 34, 70, 16, 20
+WIDTH = 230
+HEIGHT = 34
+GAP_X = 70
+GAP_Y = 16
+MARGIN = 20
 CHARACTERS_MAX: Final = 32
 #: The brackets of a box in Mermaid. _LOOKS has its corner radius and colour in SVG.
 _SHAPES: Final = {
@@ -56,7 +60,8 @@ def draw(features: Features, kind: str) -> str:
 
 
 def _picture(features: Features) -> _Picture:
-    picture, graph = _Picture(), features.kernel
+    picture = _Picture()
+    graph = features.kernel
     boxes: dict[str, tuple[str, str]] = {f"r {r.address}": (r.text, "route") for r in graph.routes()}
     lines: set[tuple[str, str]] = set()
     for info in sorted(operators(graph), key=lambda info: (info.name, info.id)):
@@ -131,8 +136,10 @@ def _svg(picture: _Picture, name: str) -> str:
     )
     out = [head]
     for source, target in picture.lines:
-        (x1, y1), (x2, y2) = place[source], place[target]
-        from_x, middle = x1 + WIDTH, (x1 + WIDTH + x2) // 2
+        (x1, y1) = place[source]
+        (x2, y2) = place[target]
+        from_x = x1 + WIDTH
+        middle = (x1 + WIDTH + x2) // 2
         out.append(
             f'<path d="M{from_x},{y1 + HEIGHT // 2} C{middle},{y1 + HEIGHT // 2} {middle},{y2 + HEIGHT // 2} '
             f'{x2},{y2 + HEIGHT // 2}" fill="none" stroke="#888"/>\n'

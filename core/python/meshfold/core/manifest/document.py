@@ -227,7 +227,8 @@ def read_manifest(source: Manifest | bytes | str | dict[str, Any]) -> Manifest:
     if manifest.format != FORMAT:
         raise refused("format", f"format {manifest.format}", f"this version reads format {FORMAT}")
     for path in ("routes", "operators", "connections", "bindings", "mailboxes", "loops", "links"):
-        count, most = len(getattr(manifest, path)), ROUTES_MAX if path == "routes" else OPERATORS_MAX
+        count = len(getattr(manifest, path))
+        most = ROUTES_MAX if path == "routes" else OPERATORS_MAX
         if count > most:
             raise refused(path, f"{count} entries, at most {most}", "split it into several graphs")
     known = _routes(manifest)

@@ -78,7 +78,8 @@ def _title(entry: Any) -> str:
 
 def _without(entries: Iterable[Any], others: Iterable[Any]) -> list[Any]:
     """Return the `entries` that remain when each of `others` takes away one that equals it."""
-    spare, remaining = Counter(map(entry_text, others)), []
+    spare = Counter(map(entry_text, others))
+    remaining = []
     for entry in entries:
         spare[text := entry_text(entry)] -= 1
         if spare[text] < 0:
@@ -116,7 +117,8 @@ def diff(old: Manifest, new: Manifest) -> list[Change]:
         elif before[address] != after[address]:
             changes.append(Change("~", "route", address))
     for kind, left, right in _kinds(old, new):
-        gone, added = _without(left, right), _without(right, left)
+        gone = _without(left, right)
+        added = _without(right, left)
         changes += [Change("-", kind, _title(entry)) for entry in gone]
         changes += [Change("+", kind, _title(entry)) for entry in added]
     return changes
@@ -217,7 +219,8 @@ class Plan:
         return connect(features.kernel, features.settings, self._route(source), self._route(sink), flow).close
 
     def _mailbox(self, entry: MailboxEntry) -> Callable[[], object]:
-        ingress, poison = self._route(entry.ingress), self._route(entry.poison)
+        ingress = self._route(entry.ingress)
+        poison = self._route(entry.poison)
         box = install_mailbox(self.features.kernel, entry.name, descriptor_of(entry), ingress.schema, poison)
         try:
             if box.ingress != ingress:
@@ -256,7 +259,9 @@ class Plan:
     def _set_flow(self, new: FlowSettings) -> Callable[[], object]:
         settings = self.features.settings
         before = replace(settings)
-        settings.default, settings.sources, settings.sinks = new.default, new.sources, new.sinks
+        settings.default = new.default
+        settings.sources = new.sources
+        settings.sinks = new.sinks
         return partial(self._set_flow, before)
 
     def _call(self, name: str) -> Callable[..., Any]:
@@ -351,7 +356,8 @@ def make_plan(features: Features, target: Manifest, functions: Functions, prune:
     for entry in plan.routes:
         plan.changes.append(Change("~" if entry.address in have else "+", "route", entry.address))
     for kind, left, right in _kinds(now, target):
-        gone, added = _without(left, right), _without(right, left)
+        gone = _without(left, right)
+        added = _without(right, left)
         if not prune:
             # Without `prune`, only entries that are replaced are removed.
             titles = {_title(entry) for entry in added}

@@ -52,7 +52,8 @@ def function_name(call: Any) -> str:
 
 def operator_entry(installed: Installed) -> OperatorEntry:
     """Return the manifest entry of an operator."""
-    spec, address = installed.spec, [r.address for r in installed.routes]
+    spec = installed.spec
+    address = [r.address for r in installed.routes]
     stages: list[StageEntry] = []
     for stage in spec["stages"]:
         if stage["kind"] == "foreign":
@@ -74,7 +75,8 @@ def operator_entry(installed: Installed) -> OperatorEntry:
 
 def write_manifest(features: Features) -> Manifest:
     """Return the manifest of a graph. The order of its entries does not depend on the order of installation."""
-    graph, shadows = features.kernel, features.writes.shadows()
+    graph = features.kernel
+    shadows = features.writes.shadows()
     bound = {shadow.number for shadow in shadows}
     installed = notes_of(graph, Installed)
     operators = [operator_entry(entry) for number, entry in installed.items() if number not in bound]
@@ -140,7 +142,8 @@ def flow_entry(settings: FlowSettings) -> FlowEntry | None:
 
 def mailbox_entry(note: MailboxNote) -> MailboxEntry:
     """Return the manifest entry of a mailbox."""
-    descriptor, default = note.descriptor, MailboxDescriptor()
+    descriptor = note.descriptor
+    default = MailboxDescriptor()
     said = {
         field.name: getattr(descriptor, field.name)
         for field in fields(descriptor)

@@ -71,7 +71,8 @@ def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
     try:
         version, rows = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[str, list[bytes]]]])
     except msgspec.MsgspecError:
-        version, rows = 0, []
+        version = 0
+        rows = []
     if version != _VERSION:
         raise StoreDamaged(
             "the stored data is not a checkpoint", fix="start without it", path=str(store.path), offset=0

@@ -74,7 +74,8 @@ def install(graph: GraphBase, installed: Installed) -> int:
             refuse_async(function)
     if installed.observer is not None:
         refuse_async(installed.observer)
-    spec, routes = installed.text, list(installed.routes)
+    spec = installed.text
+    routes = list(installed.routes)
     number = install_operator(graph, spec, routes, installed.functions, installed.observer)
     set_note(graph, number, installed)
     return number

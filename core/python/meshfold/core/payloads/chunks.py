@@ -39,7 +39,8 @@ class ChunkIndex:
     @classmethod
     def of(cls, chunks: Iterable[bytes | memoryview], salt: bytes = b"") -> ChunkIndex:
         """Hash the chunks of a payload."""
-        size, hashes = 0, bytearray()
+        size = 0
+        hashes = bytearray()
         for chunk in chunks:
             size += len(chunk)
             hashes += hashlib.sha256(chunk).digest()

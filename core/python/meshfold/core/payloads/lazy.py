@@ -378,7 +378,8 @@ class PayloadPlane:
     def demand(self) -> PayloadDemand:
         """Return the counters of this route."""
         with self._changed:
-            c, chunks = self._count, self.cache
+            c = self._count
+            chunks = self.cache
             return PayloadDemand(
                 self.route.text,
                 c["opens"],

@@ -96,7 +96,8 @@ class Payloads:
         :raises StoreUnavailable: if it cannot be copied; nothing was published
         :raises WiringError: if the retention is `non_replayable`
         """
-        plane, source = self._plane(r), FileSource(Path(path), r.text)
+        plane = self._plane(r)
+        source = FileSource(Path(path), r.text)
         copy = plane.policy.store is not None
         return plane.publish_chunks(self._graph, source, source.index.root.hex(), envelope, copy=copy)
 
@@ -140,7 +141,8 @@ class Payloads:
         found = self._event(event)
         if found.payload is not None:
             return OpenedPayload(found, found.payload)
-        plane, reference = self._plane(found.route), found.payload_reference or ""
+        plane = self._plane(found.route)
+        reference = found.payload_reference or ""
         if found.producer == self._graph.producer and plane.is_whole(reference):
             return OpenedPayload(found, plane.open(reference, found.id, wait))
         with self.reader(found) as reader:
@@ -186,7 +188,8 @@ class Payloads:
         return found
 
     def _source(self, event: Event[Any]) -> Fetch:
-        reference, remote = event.payload_reference, self._state.remote
+        reference = event.payload_reference
+        remote = self._state.remote
         if event.payload is not None:
             return partial(chunk_of, event.payload)
         if reference is not None and event.producer == self._graph.producer:

@@ -57,7 +57,8 @@ class PayloadReader(io.RawIOBase):
     def readinto(self, buffer: WriteableBuffer, /) -> int:
         """Fill a buffer and return the number of bytes. They are fewer than fit only at the end of the payload."""
         view = memoryview(buffer).cast("B")
-        wanted, done = min(len(view), self.size - self._position), 0
+        wanted = min(len(view), self.size - self._position)
+        done = 0
         while done < wanted:
             number, skip = divmod(self._position + done, CHUNK_BYTES)
             part = memoryview(self._fetch(number))[skip : skip + wanted - done]

@@ -48,7 +48,8 @@ Handler: TypeAlias = "Callable[[Features, Sight, Any], Keyed]"
 def page(keyed: Iterable[tuple[str, say.Row]], request: ask.Request) -> say.Answer:
     """Return one page of rows that are sorted by key."""
     rows: list[say.Row] = []
-    size, last = 0, ""
+    size = 0
+    last = ""
     for key, row in keyed:
         if request.after and key <= request.after:
             continue
@@ -56,7 +57,8 @@ def page(keyed: Iterable[tuple[str, say.Row]], request: ask.Request) -> say.Answ
         if rows and (len(rows) >= request.limit or size + cost > PAGE_BYTES_MAX):
             return say.Answer(rows, last)
         rows.append(row)
-        size, last = size + cost, key
+        size = size + cost
+        last = key
     return say.Answer(rows)
 
 
@@ -229,7 +231,9 @@ def _find(features: Features, sight: Sight, event: str, action: Action) -> Event
 def trace(features: Features, sight: Sight, q: ask.Trace) -> Keyed:
     """Yield the causes of an event, breadth first. Each occurs once, so a forged cycle of ids ends."""
     _find(features, sight, q.event, Action.META_READ)
-    waiting, seen, number = [(q.event, 0)], {q.event}, 0
+    waiting = [(q.event, 0)]
+    seen = {q.event}
+    number = 0
     while waiting and number < TRACE_EVENTS_MAX:
         identity, depth = waiting.pop(0)
         event = find_event(features.kernel, *parse_event_id(identity))
@@ -337,7 +341,8 @@ def writers(features: Features, sight: Sight, q: ask.Writers) -> Keyed:
     for place, (name, kind) in enumerate(writing):
         yield f"1 {place:06d}", say.WriterRow(r.text, name, kind, published(features.kernel, r))
     for remote in producers(features.kernel, r):
-        producer, incarnation = remote.producer.hex(), remote.incarnation.hex()
+        producer = remote.producer.hex()
+        incarnation = remote.incarnation.hex()
         yield f"2 {producer}{incarnation}", say.WriterRow(r.text, producer, "remote", remote.last)
 
 

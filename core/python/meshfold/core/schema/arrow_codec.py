@@ -161,7 +161,8 @@ def _refuse_stray_offsets(column: Any) -> None:
 
     :raises ValueError: if there are any
     """
-    kinds, type_ = pa.types, column.type
+    kinds = pa.types
+    type_ = column.type
     if kinds.is_struct(type_):
         for index in range(type_.num_fields):
             _refuse_stray_offsets(column.field(index))
@@ -215,7 +216,8 @@ def scalar_rows(kind: str, values: Any) -> Rows:
     Numbers are converted only if the result is exact. Nulls are refused.
     """
     array = _column(values)
-    kinds, have = pa.types, array.type
+    kinds = pa.types
+    have = array.type
     number = kinds.is_integer(have) or (kind == "float" and kinds.is_floating(have))
     if kind in ("int", "float") and number:
         width = pa.int64() if kind == "int" else pa.float64()

@@ -14,7 +14,8 @@ __all__ = ("check_message",)
 _CONTINUATION: Final = b"\xff\xff\xff\xff"
 _RECORD_BATCH: Final = 3
 #: Slots of the tables Message and RecordBatch, by the order of their fields.
-_HEADER_TYPE, _HEADER = 1, 2
+_HEADER_TYPE = 1
+_HEADER = 2
 _COMPRESSION = 3
 
 

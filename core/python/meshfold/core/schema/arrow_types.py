@@ -72,7 +72,8 @@ def field_of(document: dict[str, Any]) -> Any:
 
     Raises KeyError, TypeError or ValueError if the document is not valid.
     """
-    name, nullable = document["name"], document["nullable"]
+    name = document["name"]
+    nullable = document["nullable"]
     if not isinstance(name, str) or not isinstance(nullable, bool):
         raise TypeError("a field needs a name and nullable")
     return pa.field(name, _type(document["type"]), nullable=nullable)

@@ -140,7 +140,8 @@ def _lost(ours: dict[str, Any], theirs: dict[str, Any], path: str) -> set[str]:
         same = json.dumps(ours, sort_keys=True) == json.dumps(theirs, sort_keys=True)
         return set() if same else {f"{path or 'the value'} changes its type"}
     problems: set[str] = set()
-    mine, old = ours["properties"], theirs["properties"]
+    mine = ours["properties"]
+    old = theirs["properties"]
     for name in old.keys() - mine.keys():
         kind = "required field" if name in theirs.get("required", ()) else "field"
         problems.add(f"{kind} {path}{name} is removed")

@@ -33,7 +33,8 @@ def read_descriptor(descriptor: Any) -> dict[str, Any]:
         fields = msgspec.structs.asdict(msgspec.convert(descriptor, _Descriptor))
     except (msgspec.ValidationError, UnicodeError):
         raise _refused(descriptor) from None
-    kind, shape = fields["kind"], fields.pop("shape")
+    kind = fields["kind"]
+    shape = fields.pop("shape")
     if kind in _FAMILIES:
         return fields | {"codec": _codec(kind, fields["name"], shape)}
     if kind not in SCALARS.values() or shape:

@@ -82,7 +82,8 @@ class NumpyCodec:
             count, rest = divmod(len(data), self.width) if self.width else (0, len(data))
             axes = (count, *self.axes[1:])
         else:
-            rest, axes = len(data) - self.width, self.axes
+            rest = len(data) - self.width
+            axes = self.axes
         if rest:
             raise ValueError(f"{len(data)} bytes for dtype {self.dtype} and shape {self._axes_text()}")
         array = numpy.frombuffer(data, self.dtype) if data else numpy.empty(0, self.dtype)

@@ -69,7 +69,8 @@ class DoubleBuffer(Generic[T]):
     def swap(self) -> tuple[T, ...]:
         """Show readers the items written since the last swap, and return them."""
         with self._lock:
-            self._front, self._back = tuple(self._back), []
+            self._front = tuple(self._back)
+            self._back = []
             self.swaps += 1
             return self._front
 

@@ -123,7 +123,8 @@ class FrameAssembler:
             end = self._end()
             if end is None:
                 return payloads
-            body, given = self._held[len(self._start) : end - 2], self._held[end - 2 : end]
+            body = self._held[len(self._start) : end - 2]
+            given = self._held[end - 2 : end]
             if end and self._checksum(body).to_bytes(2, "big") == given:
                 payloads.append(body[2:])
                 self._held = self._held[end:]

@@ -49,7 +49,8 @@ class ManagedRunLoop:
 
     def stop(self) -> None:
         """Stop the loop after the current call. Idempotent."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         self._stop.set()
         if thread is not None and thread is not threading.current_thread():
             thread.join(STOP_S)

@@ -162,8 +162,13 @@ class JoinPlan:
         within: int | None,
         partitions: int,
     ) -> None:
-        self.name, self.left, self.right = name, left, right
-        self._graph, self._joins, self._within, self._partitions = graph, joins, within, partitions
+        self.name = name
+        self.left = left
+        self.right = right
+        self._graph = graph
+        self._joins = joins
+        self._within = within
+        self._partitions = partitions
         self.kind, self.reason = _choose(left, right, within)
         self._operators: list[Operator] = []
         moved = {"broadcast_mirror": {"right": right}, "repartition": {"left": left, "right": right}}
@@ -187,7 +192,8 @@ class JoinPlan:
         if self._operators or self._joins.runs(self.name):
             raise WiringError(f"the join {self.name} runs already", fix="close it first", item=self.name)
         self._joins.remember(self.record)
-        left, right = self.left, self.right
+        left = self.left
+        right = self.right
         try:
             if "right" in self._inner:
                 self._add(self._measured(right), self._inner["right"], f"{self.name} right")

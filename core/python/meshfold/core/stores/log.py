@@ -142,11 +142,15 @@ class EventLog(EventLogBase, Closing, Generic[T]):
 
         :param sink: the route to publish on. None: the route of the log
         """
-        first, last, count = 0, 0, 0
+        first = 0
+        last = 0
+        count = 0
         batch: list[Event[T]] = []
         target = sink or self.route
         for number, event in self.records(start, stop):
-            first, last, count = first or number, number, count + 1
+            first = first or number
+            last = number
+            count = count + 1
             batch.append(event)
             if len(batch) == _PAGE_RECORDS:
                 derive_all(graph, target, batch, "replay", ["DELIVERY_DUPLICATED"])
@@ -243,5 +247,6 @@ class Appender(Edge, Generic[T]):
             self._thread.join()
         super().close()
         if self.failed is not None:
-            failed, self.failed = self.failed, None
+            failed = self.failed
+            self.failed = None
             raise failed

@@ -136,7 +136,8 @@ class Memory(Closing):
                         change.put(("route", room.route.address, "next"), number.to_bytes(8, "big"))
                     change.put("clean", life)
         finally:
-            self._rooms, self._graph = [], None
+            self._rooms = []
+            self._graph = None
             self._store.close()
 
 
@@ -179,7 +180,8 @@ class _Room:
         place = self._places[-1] + 1 if self._places else 1
         fresh = list(range(place, place + len(kept)))
         places = [*self._places, *fresh]
-        old, places = places[: -self._history], places[-self._history :]
+        old = places[: -self._history]
+        places = places[-self._history :]
         with self._store.transaction() as change:
             for number, event in zip(fresh, kept, strict=True):
                 change.put(("event", number), pack_event(event))

@@ -220,7 +220,8 @@ class Shadow(Operator, Generic[I, O]):
         :raises WiringError: if the shadow was closed
         """
         stage = self.describe().stages[-1]
-        b, graph = self.binding, self._graph
+        b = self.binding
+        graph = self._graph
         bits = stage.gauges["coherence"]
         request = graph.latest(b.request)
         return ShadowState(
@@ -256,7 +257,8 @@ def install(graph: Kernel, binding: WriteBinding[I, O]) -> Shadow[I, O]:
                 fix="use the existing binding",
                 item=binding.request.text,
             )
-    request, desired = graph.latest(binding.request), graph.latest(binding.desired)
+    request = graph.latest(binding.request)
+    desired = graph.latest(binding.desired)
     projected = request is not None and desired is not None and request.id in desired.parents
     ports = [Port(1, binding.request, replay=not projected), Port(3, binding.override)]
     if binding.ack is not None:

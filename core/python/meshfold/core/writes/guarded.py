@@ -103,7 +103,8 @@ class Scheduler:
                     capacity=PENDING_MAX,
                 )
             self._number += 1
-            ack, after = self._mark(guards["ack_route"]), self._mark(guards["after_ack"])
+            ack = self._mark(guards["ack_route"])
+            after = self._mark(guards["after_ack"])
             write = GuardedWrite(self._number, target, value, baseline=ack, after_baseline=after, **guards)
             self._note([(write, False)], [])
             self._pending.append(write)
@@ -214,7 +215,9 @@ class Scheduler:
             taints=taints,
         )
         sent.append(event)
-        write.sent, write.last_epoch, write.last_time = event, epoch, now_ns(self._graph)
+        write.sent = event
+        write.last_epoch = epoch
+        write.last_time = now_ns(self._graph)
         write.attempts += 1
         return "sent" if write.ack_route is None else None
 

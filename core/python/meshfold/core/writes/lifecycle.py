@@ -74,7 +74,9 @@ class Lifecycle(Generic[I, O]):
         """
         self._shadow.binding.request.encode_value(value)
         self._target = [value]
-        self._attempts, self._step, self._failed = 0, None, False
+        self._attempts = 0
+        self._step = None
+        self._failed = False
 
     def step(self, epoch: int | None = None) -> Event[I] | None:
         """Run one epoch: send the request that is due and return its event, or None if none is due.
@@ -95,7 +97,8 @@ class Lifecycle(Generic[I, O]):
             self._failed = True
             return None
         request = self._plan(self._target[0], None if observed is None else observed.value)
-        self._step, self._last = seen, now
+        self._step = seen
+        self._last = now
         self._attempts += 1
         parents = [] if observed is None else [observed.id]
         return self._shadow.request(request, epoch=now, parents=parents)
@@ -111,7 +114,8 @@ class Lifecycle(Generic[I, O]):
             return LifecycleStatus("idle", None, value, 0, self._epoch + 1)
         phase: Phase = "failed" if self._failed else "converging"
         if observed is not None and self._matches(self._target[0], observed.value):
-            phase, self._failed = "converged", False
+            phase = "converged"
+            self._failed = False
         return LifecycleStatus(phase, self._target[0], value, self._attempts, self._next())
 
     def follow(self, epochs: Route[int]) -> Edge:

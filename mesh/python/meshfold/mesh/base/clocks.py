@@ -40,7 +40,8 @@ class HybridClock:
 
     def stamp(self) -> int:
         """Return the next timestamp (u64): greater than the last, unless this machine's clock was set back."""
-        now, after = self.now_ms() << 16, self._last + 1
+        now = self.now_ms() << 16
+        after = self._last + 1
         self._last = after if now < after <= now + (LEAD_MS_MAX << 16) else now
         return self._last
 

@@ -110,7 +110,8 @@ class Bridge(ABC):
 
     def _recover(self) -> None:
         """Become ready, also after a failure whose cause has ended."""
-        self._failure, self._state = None, "ready"
+        self._failure = None
+        self._state = "ready"
         self._ready.set()
 
     def _fail(self, error: BaseException) -> None:

@@ -135,7 +135,8 @@ class Bridges:
         """Pass the checkpoints of a heartbeat to their bridges. While nothing changes, quiet ones get one in `QUIET_BEATS`."""
         if not checkpoints or not self.incoming:
             return
-        last, revision = self._heard.get(producer.tag) or _Heard([], [], 0, 0), self.incoming.revision
+        last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
+        revision = self.incoming.revision
         look = not last.beats % QUIET_BEATS
         same = last.checkpoints is checkpoints and last.revision == revision
         active = [

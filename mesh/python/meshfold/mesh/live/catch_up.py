@@ -93,7 +93,8 @@ class CatchUp:
         """Deliver a frame, or keep it until the retained values of its producer are there."""
         state = self._producers.get(producer) or self._begin(producer)
         if state.waiting is None:
-            tainted, state.taints_next = state.taints_next, False
+            tainted = state.taints_next
+            state.taints_next = False
             self._push(opened, (Taint.DELIVERY_DROPPED,) if tainted else ())
             return
         state.waiting.append(opened)
@@ -152,7 +153,8 @@ class CatchUp:
 
     async def _catch_up(self, producer: Producer, state: _State) -> None:
         await self._subscribed.wait()
-        after, state.missing_after = state.missing_after or 0, None
+        after = state.missing_after or 0
+        state.missing_after = None
         try:
             found = await self._fetch(producer.tag, after)
             if found.incarnation == producer.incarnation:
@@ -188,7 +190,8 @@ class CatchUp:
         if state.waiting is None:
             return
         state.taints_next = missing_after is not None
-        waiting, state.waiting = state.waiting, None
+        waiting = state.waiting
+        state.waiting = None
         for opened in waiting:
             self.received(producer, opened)
         self._on_following(producer)

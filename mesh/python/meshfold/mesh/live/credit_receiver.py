@@ -58,8 +58,12 @@ class RemoteCredit:
         self._readers: dict[bytes, _Reader] = {}
         self._sent: deque[_Sent] = deque(maxlen=FRAMES_MAX)
         self._last = _Sent(0, 0)
-        #: messages received, events granted and never used, readers that fell silent
-        self.received, self.revoked, self.expired = 0, 0, 0
+        #: messages received
+        self.received = 0
+        #: events that were granted and never used
+        self.revoked = 0
+        #: readers that fell silent
+        self.expired = 0
 
     def __len__(self) -> int:
         return len(self._readers)

@@ -106,7 +106,8 @@ class CreditSender:
 
     def _update(self, key: _Producer) -> None:
         """Send credit to a producer if it would get enough more than it has."""
-        granted, window = self._granted.get(key), self._window()
+        granted = self._granted.get(key)
+        window = self._window()
         if granted is None or window is None:
             self._schedule(key)
             return
@@ -149,7 +150,8 @@ class CreditSender:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            due, self._due = self._due, set()
+            due = self._due
+            self._due = set()
             for key in due:
                 await self._send_credit(key)
             await asyncio.sleep(PAUSE_S)
@@ -180,7 +182,8 @@ class CreditSender:
         if self._job is not None:
             await end_jobs((self._job,))
             self._job = None
-        granted, self._granted = self._granted, {}
+        granted = self._granted
+        self._granted = {}
         for key in granted:
             await self._deliver(Credit(*key, 0, None))
 

@@ -72,7 +72,8 @@ class IncomingBridge(Bridge):
         self.form: Literal["d", "m"] = form
         #: how heartbeats name this bridge
         self.use = str(RouteUse(form, route.address))
-        graph, refusals = runtime.graph, runtime.refusals
+        graph = runtime.graph
+        refusals = runtime.refusals
         self._runtime = runtime
         self._graph = graph
         #: sender and incarnation in the header of this node's own frames
@@ -226,7 +227,8 @@ class IncomingBridge(Bridge):
     def pause(self) -> None:
         """Keep what arrives until `unpause`, or until it is too much, because earlier frames may be missing."""
         if self._paused is None:
-            self._paused, self._paused_bytes = [], 0
+            self._paused = []
+            self._paused_bytes = 0
 
     def insert(self, missed: Iterable[Message]) -> None:
         """Handle frames before those that are kept. Does nothing if the pause has ended."""
@@ -235,7 +237,8 @@ class IncomingBridge(Bridge):
 
     def unpause(self) -> None:
         """Handle what was kept, and from now on what arrives."""
-        kept, self._paused = self._paused or [], None
+        kept = self._paused or []
+        self._paused = None
         for handle in kept:
             handle()
 
@@ -285,7 +288,8 @@ class IncomingBridge(Bridge):
         self, producer: Producer, found: Retained, next_seq: int, taints: Sequence[Taint]
     ) -> None:
         """Push the retained values of a producer into the graph."""
-        events, missing = found.events, set[int]()
+        events = found.events
+        missing = set[int]()
         if self._catch_up.follows(producer) and (attach := self.inlet.attach_seq(*producer)):
             # An answer can overtake frames. Their events are still to come, or will be found missing and fetched then.
             next_seq = self.inlet.last_seq(*producer) + 1
@@ -304,7 +308,8 @@ class IncomingBridge(Bridge):
         )
         self._refetched[producer] += len(missing - self._not_latest(producer, missing))
         if found.began is not None:
-            first, attach = found.began[0], self.inlet.attach_seq(*producer)
+            first = found.began[0]
+            attach = self.inlet.attach_seq(*producer)
             fetched = sum(first <= event.seq < attach for event in events)
             self._lost_heads.setdefault(producer, max(0, attach - first - fetched))
 
@@ -387,7 +392,8 @@ class IncomingBridge(Bridge):
         self._check_ready(producer)
         complete = self._catch_up.complete(producer) and producer not in self._recounts
         settled = self._state == "ready" and complete and not self.inlet.held
-        self._settled, self._unchanged = checkpoint if settled else None, 0
+        self._settled = checkpoint if settled else None
+        self._unchanged = 0
 
     def _count_lost(self, producer: Producer) -> None:
         """Count the events that a producer has sent, and that are neither here nor wait for their key."""
@@ -445,9 +451,12 @@ class IncomingBridge(Bridge):
 
     def _row(self, reader: str, producer: Producer, counters: Any, last_seq: int) -> dict[str, Any]:
         checkpoint = self._checkpoints.get(producer)
-        lost, head = dict(counters.dropped), self._lost_heads.get(producer, 0)
+        lost = dict(counters.dropped)
+        head = self._lost_heads.get(producer, 0)
         lost["link_loss"] = lost.get("link_loss", 0) + head
-        offered, pending, published = counters.offered, counters.pending, counters.offered
+        offered = counters.offered
+        pending = counters.pending
+        published = counters.offered
         if checkpoint is not None and checkpoint.first_seq:
             attach = self.inlet.attach_seq(*producer)
             have = last_seq - attach + 1

@@ -72,7 +72,8 @@ class MissedFrames:
             if since_ms is not None and args["incarnation"] == runtime.graph.incarnation.hex():
                 subject = runtime.subjects.route(use.form, Address.parse(use.address))
                 wanted[subject] = str(use), int(args["after"][str(use)]), since_ms
-        frames, size = dict[str, list[str]](), 0
+        frames = dict[str, list[str]]()
+        size = 0
         for number, frame in self._bridges.sent.numbered(int(args["first"])):
             text, after, since_ms = wanted.get(frame.subject, ("", 0, 0))
             if (

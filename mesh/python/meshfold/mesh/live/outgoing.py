@@ -142,7 +142,8 @@ class OutgoingBridge(Bridge):
             self._loop.call_soon(self._pump)
         elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._pump)
-        self._progress_ns, self._checkpoint = self._clock.mono_ns(), None
+        self._progress_ns = self._clock.mono_ns()
+        self._checkpoint = None
 
     def _send_burst(self) -> None:
         """Send the events that followed one that seemed to be alone."""
@@ -174,23 +175,27 @@ class OutgoingBridge(Bridge):
 
     def hold(self) -> None:
         """Send nothing until `resume`, because the connection was lost."""
-        self._held, self._checkpoint = True, None
+        self._held = True
+        self._checkpoint = None
 
     def resume(self, missing: list[SentFrame]) -> None:
         """Send again the frames that readers lack, then the events that waited."""
-        self._held, self._checkpoint = False, None
+        self._held = False
+        self._checkpoint = None
         for frame in missing:
             self._transport.send(frame.subject, frame.data)
         self._repeated += len(missing)
         self.wake()
 
     def _on_timer(self) -> None:
-        self._timer, self._next_s = None, 0.0
+        self._timer = None
+        self._next_s = 0.0
         self._pump()
 
     def _try_again(self) -> None:
         """Send events that had to wait. A tap that is not empty does not report further ones."""
-        problems, subject = self._runtime.problems, f"waiting {self.route.address}"
+        problems = self._runtime.problems
+        subject = f"waiting {self.route.address}"
         self._retry = None
         self._pump()
         if self._waits_too_long():
@@ -232,7 +237,8 @@ class OutgoingBridge(Bridge):
             return UNREAD_WINDOW_S / 5
         if self._express:
             return 0.0
-        users, address = self._runtime.directory.users, self.route.address
+        users = self._runtime.directory.users
+        address = self.route.address
         unread = self._write_server is not None and not users("d", address) and not users("m", address)
         return UNREAD_WINDOW_S if unread else BATCH_WINDOW_S
 
@@ -255,7 +261,9 @@ class OutgoingBridge(Bridge):
             self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
             self._first_ms = self._clock.mono_ms()
         self._send(batch, stamp)
-        self._sent_seq, self._next_seq, self._checkpoint = batch.last_seq, batch.last_seq + 1, None
+        self._sent_seq = batch.last_seq
+        self._next_seq = batch.last_seq + 1
+        self._checkpoint = None
         if self._credit is not None:
             self._credit.credit.sent(batch.last_seq, len(batch.payload))
         self._alone = batch.count == 1
@@ -332,7 +340,10 @@ class OutgoingBridge(Bridge):
             "compress": schema.compress == "safe" and not batch.mixed_sources,
             "secrecy": self.route.secrecy,
         }
-        sealer, address, meta, payload = self._sealer, self.route.addr, batch.meta, batch.payload
+        sealer = self._sealer
+        address = self.route.addr
+        meta = batch.meta
+        payload = batch.payload
         if len(meta) + len(payload) <= INLINE_BYTES_MAX:
             frame = sealer.events(address, meta=meta, payload=payload, **fields)
             return [frame], lambda: frame
@@ -423,7 +434,9 @@ class OutgoingBridge(Bridge):
                 await self._transport.drained()
         if self._final is not None:
             return
-        self._state, self._held, self._checkpoint = "closed", False, None
+        self._state = "closed"
+        self._held = False
+        self._checkpoint = None
         last = self._tap.counters()
         self._tap.close()
         # For the last heartbeat: events that could not be sent are lost with the tap.

@@ -101,10 +101,8 @@ class Resumption:
 
     async def _positions(self, tag: bytes) -> _Positions:
         """Ask a reader until it answers. Empty if it does not in time, or not properly."""
-        reader, args = (
-            self._runtime.directory.lookup(tag),
-            {"incarnation": self._runtime.graph.incarnation.hex()},
-        )
+        reader = self._runtime.directory.lookup(tag)
+        args = {"incarnation": self._runtime.graph.incarnation.hex()}
         with contextlib.suppress(TimeoutError, MeshfoldError, msgspec.ValidationError):
             async with asyncio.timeout(HOLD_S):
                 if reader is not None:
@@ -129,7 +127,8 @@ class Resumption:
 
     async def _confirm_connection(self) -> None:
         """Return when the server has answered, and the resumption has begun if one is needed."""
-        transport, timeout_s = self._runtime.transport, 5 * PAUSE_S
+        transport = self._runtime.transport
+        timeout_s = 5 * PAUSE_S
         while True:
             if transport.connected:
                 with contextlib.suppress(TransportTimeout):

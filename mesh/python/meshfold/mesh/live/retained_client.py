@@ -87,7 +87,9 @@ class _Fetch:
         """
         if self.found.incarnation != incarnation:
             # The owner was restarted meanwhile.
-            self.found, self.after, self.part_seq = Retained(incarnation), 0, 0
+            self.found = Retained(incarnation)
+            self.after = 0
+            self.part_seq = 0
             self.part.clear()
         for seq, at, size, data in row["parts"]:
             self._add(int(seq), int(at), int(size), b64decode(data))
@@ -111,7 +113,8 @@ class _Fetch:
         self.part += data
         if len(self.part) == size:
             self.found.events.append(RetainedEvent.parse(seq, bytes(self.part)))
-            self.after, self.part_seq = seq, 0
+            self.after = seq
+            self.part_seq = 0
             self.part.clear()
 
     def query(self) -> list[Any]:

@@ -88,7 +88,8 @@ class RetainedServer:
         return {"incarnation": self._runtime.graph.incarnation.hex(), "routes": rows}
 
     def _row(self, sender: Identity, query: _Query, left: int) -> tuple[dict[str, Any], int]:
-        runtime, address = self._runtime, query.address
+        runtime = self._runtime
+        address = query.address
         # The grant is checked first: who may not read a route does not learn whether it is shared.
         if not runtime.book.decide(sender.tag, query.action, address).allowed:
             runtime.claims.refuse(sender)
@@ -105,7 +106,9 @@ class RetainedServer:
         return row | {"began": bridge.beginning()}, page.size
 
     def _page(self, sender: Identity, query: _Query, bridge: OutgoingBridge, left: int) -> _Page:
-        book, address, next_seq = self._runtime.book, bridge.route.addr, bridge.next_seq
+        book = self._runtime.book
+        address = bridge.route.addr
+        next_seq = bridge.next_seq
         decision = book.decide(sender.tag, query.action, address)
         values, more = pack_newest(
             self._runtime.graph,

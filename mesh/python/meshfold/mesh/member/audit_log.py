@@ -128,11 +128,13 @@ class AuditLog:
                 text = f"more than {PENDING_EACH_MAX} different things in {WRITE_S:.0f} s"
                 self._pending[_Entry(who, "many", "", False, text, "")] = _Noted(self._clock.now_ms(), count)
             self._overflow.clear()
-            noted, self._pending = self._pending, OrderedDict()
+            noted = self._pending
+            self._pending = OrderedDict()
             self._entries.clear()
             if not noted or self._path is None:
                 return
-            seq, prev = self._chain.seq, self._chain.prev
+            seq = self._chain.seq
+            prev = self._chain.prev
             try:
                 await asyncio.to_thread(self._append, self._signed(noted))
             except OSError:
@@ -152,7 +154,8 @@ class AuditLog:
 
     def _put_back(self, noted: OrderedDict[_Entry, _Noted]) -> None:
         """Keep entries that could not be written, in front of those added since."""
-        added, self._pending = self._pending, noted
+        added = self._pending
+        self._pending = noted
         for entry, found in added.items():
             known = noted.get(entry)
             if known is None and len(noted) >= PENDING_MAX:

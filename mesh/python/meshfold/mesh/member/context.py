@@ -116,7 +116,8 @@ class Context:
         return self.path
 
     def _save_link(self) -> None:
-        link, why = self._link, "this user has no home"
+        link = self._link
+        why = "this user has no home"
         try:
             if link is not None:
                 link.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -55,7 +55,9 @@ class Changes(msgspec.Struct, frozen=True):
 
         :raises FrameRejected: if none of the voters has signed it, or it is malformed
         """
-        voter, signature, body = voters.get(record[:8]), record[8:72], record[72:]
+        voter = voters.get(record[:8])
+        signature = record[8:72]
+        body = record[72:]
         if voter is None:
             raise FrameRejected("member", "a member list of no voter")
         verify(voter.node_pub, DOMAIN, voter.cluster + body, signature)
@@ -82,7 +84,8 @@ class MemberList:
             if self.entries.get(tag) != entry:
                 self.version += 1
                 self._changed.pop(tag, None)
-                self.entries[tag], self._changed[tag] = entry, self.version
+                self.entries[tag] = entry
+                self._changed[tag] = self.version
 
     def changes(self, list_id: str, version: int) -> Changes:
         """The next changes for a copy. A copy of another list begins anew."""
@@ -97,12 +100,15 @@ class MemberList:
         :raises FrameRejected: with reason `limit` for more members than a mesh can have
         """
         if changes.list_id != self.id and not changes.since:
-            self.id, self.version, self.entries = changes.list_id, 0, {}
+            self.id = changes.list_id
+            self.version = 0
+            self.entries = {}
         if changes.list_id != self.id or changes.since > self.version:
             return False
         if changes.version > self.version:
             entries = self.entries | changes.entries
             if len(entries) > MEMBERS_MAX:
                 raise FrameRejected("limit", f"more than {MEMBERS_MAX} members")
-            self.version, self.entries = changes.version, entries
+            self.version = changes.version
+            self.entries = entries
         return not changes.more

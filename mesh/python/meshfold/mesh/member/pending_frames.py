@@ -75,7 +75,8 @@ class PendingFrames:
 
     def release(self) -> None:
         """Try every frame again, because keys have arrived. One that still has no key keeps the time of its arrival."""
-        frames, self._frames = self._frames, deque()
+        frames = self._frames
+        self._frames = deque()
         self._count.clear()
         self._size_bytes = 0
         for one in frames:

@@ -75,8 +75,10 @@ class PolicySync:
         :param persistent: False for a node that only asks: it changes nothing on disk, so another process may run as it
         :raises ConfigError: if another process runs as this node, or its state is damaged or another node's
         """
-        runtime, state = self._runtime, self._runtime.store.restart_state
-        keys, cluster = runtime.keys, runtime.context.cluster
+        runtime = self._runtime
+        state = self._runtime.store.restart_state
+        keys = runtime.keys
+        cluster = runtime.context.cluster
         if persistent:
             state.acquire()
             loop = asyncio.get_running_loop()
@@ -116,7 +118,8 @@ class PolicySync:
 
     async def start(self) -> None:
         """Subscribe to key packets and policy."""
-        subjects, transport = self._runtime.subjects, self._runtime.transport
+        subjects = self._runtime.subjects
+        transport = self._runtime.transport
         own = subjects.node("k", self._runtime.identity.tag)
         self.subscriptions = (
             await transport.subscribe(own, self._on_packet),
@@ -131,7 +134,8 @@ class PolicySync:
 
     def _tick(self) -> None:
         """Do what is due: ask for a late policy, follow a clock that was set, expire frames and the old wrapping key."""
-        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        runtime = self._runtime
+        now_ms = self._runtime.clock.mono_ms()
         age_ms = runtime.policy.age_ms(now_ms)
         if age_ms is not None and min(age_ms, now_ms - self._requested_ms) > POLICY_LATE_MS:
             # The published policy does not arrive, or is refused because a clock is wrong. The answer to a query is not.
@@ -193,7 +197,8 @@ class PolicySync:
         :param confirms: whether it comes from a voter, so that the grace period begins again
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
-        policy, was_stalled = self._runtime.policy, not self.may_send(GRACE_MS_MIN)
+        policy = self._runtime.policy
+        was_stalled = not self.may_send(GRACE_MS_MIN)
         newer = policy.take(raw, self._runtime.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
         if newer:
@@ -225,7 +230,8 @@ class PolicySync:
 
     def _erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs, and replace the wrapping key, which could open recorded key packets."""
-        runtime, state = self._runtime, self._runtime.store.restart_state
+        runtime = self._runtime
+        state = self._runtime.store.restart_state
         names = {f"{'.'.join(one.path)} {one.epoch}": one for one in record.epochs.raises if one.shredded}
         fresh = frozenset(names) - state.shredded()
         if not fresh or state.writer is None:
@@ -237,7 +243,8 @@ class PolicySync:
 
     def _erase_on_disk(self, names: frozenset[str]) -> None:
         """Replace the wrapping key, and note the erased epochs. Runs in the thread of the writer."""
-        runtime, state = self._runtime, self._runtime.store.restart_state
+        runtime = self._runtime
+        state = self._runtime.store.restart_state
         fresh = names - state.shredded()
         if fresh:
             wrap = state.rotate_wrap(runtime.keys, runtime.identity)

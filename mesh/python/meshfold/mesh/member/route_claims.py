@@ -104,7 +104,8 @@ class RouteClaims:
 
     def _known_of(self, tag: bytes) -> set[tuple[Action, str]]:
         """The remembered routes of a node. They are dropped when its grants or the policy change, and after `KNOWN_S`."""
-        now_ns, standing = self._mono_ns(), self._book.standing_of(tag)
+        now_ns = self._mono_ns()
+        standing = self._book.standing_of(tag)
         known = self._known.pop(tag, None)
         if known is None or known.standing != standing or now_ns > known.until_ns:
             known = _Known(standing, now_ns + int(KNOWN_S * 1e9))

@@ -181,7 +181,9 @@ def create_runtime(
 ) -> Runtime:
     """Create the runtime of a node. Nothing is connected or started yet."""
     clock = HybridClock(SystemClock())
-    cluster, identity, keys = context.cluster, enrolment.identity, enrolment.keys
+    cluster = context.cluster
+    identity = enrolment.identity
+    keys = enrolment.keys
     directory = Directory(enrolment.trust, clock)
     voters = KnownVoters(directory, enrolment.voters)
     voters.load(context)
@@ -189,7 +191,8 @@ def create_runtime(
 
     audit = AuditLog(keys, clock)
     recorder = Recorder(graph, telemetry, node=name, mesh=context.mesh)
-    refusals, problems = Refusals(name, directory, audit, recorder), Problems(name)
+    refusals = Refusals(name, directory, audit, recorder)
+    problems = Problems(name)
     book = GrantBook(
         cluster,
         frozenset({enrolment.trust.grant_root}),

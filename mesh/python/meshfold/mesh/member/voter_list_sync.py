@@ -65,7 +65,8 @@ class VoterListSync:
 
     def ask(self) -> None:
         """Ask for the list, at most once in `ASK_MS`. Only voters that know something else answer."""
-        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        runtime = self._runtime
+        now_ms = self._runtime.clock.mono_ms()
         if self.subscribed and now_ms - self._asked_ms >= ASK_MS:
             self._asked_ms = now_ms
             subject = runtime.subjects.voter_list_wanted(runtime.identity.tag)
@@ -107,7 +108,8 @@ class VoterListSync:
         :raises OSError: if it cannot be written
         """
         async with self._saving:
-            files, state = self._runtime.store.restart_state, self._known.state()
+            files = self._runtime.store.restart_state
+            state = self._known.state()
             if files.writer is not None and state != self._saved:
                 await asyncio.to_thread(write_private, files.folder / VOTER_LIST_FILE, state.encode())
                 self._saved = state

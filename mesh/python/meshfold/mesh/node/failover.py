@@ -62,7 +62,8 @@ class Failover:
         """The declared queues."""
         from meshfold.mesh.work.queues.queues import Queues
 
-        electorate, find = self._electorate, self._discovery.find
+        electorate = self._electorate
+        find = self._discovery.find
         return Queues(
             self._runtime, self._requester, self._responder, electorate, lambda tag: find(id=tag.hex())
         )

@@ -76,7 +76,8 @@ class GrantedSight:
             if event.ingest_time < since_ms * 1_000_000:
                 return False
             decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
-            size_bytes, now_ns = len(event.payload or b""), self._runtime.clock.mono_ns()
+            size_bytes = len(event.payload or b"")
+            now_ns = self._runtime.clock.mono_ns()
             self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         return True
 
@@ -96,7 +97,9 @@ def answer_graph_queries(runtime: Runtime, responder: Responder, graph_of: Calla
     """
 
     async def answer(name: str, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        graph, sight, fields = graph_of(args.get("task")), GrantedSight(runtime, sender), _plain(args)
+        graph = graph_of(args.get("task"))
+        sight = GrantedSight(runtime, sender)
+        fields = _plain(args)
         if name == "watch":
             del fields["after"]
             # In the loop: a watch waits, so many of them would use up the threads.

@@ -113,7 +113,8 @@ class NodeHandlers:
     async def status(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `status`: this node, the members it knows, and its problems."""
         self._require_any_grant(sender)
-        runtime, control = self._runtime, self._voter.control
+        runtime = self._runtime
+        control = self._voter.control
         return {
             "name": runtime.name,
             "id": runtime.identity.tag.hex(),
@@ -147,7 +148,8 @@ class NodeHandlers:
         return {"free": usage.free, "total": usage.total}
 
     def _problems(self) -> list[str]:
-        runtime, control = self._runtime, self._voter.control
+        runtime = self._runtime
+        control = self._voter.control
         problems = runtime.problems.lines()
         if control is not None and (disk := control.log.disk_trouble()):
             problems.append(f"voter {runtime.name} takes no part: {disk}; make room, or replace the disk")
@@ -168,7 +170,8 @@ class NodeHandlers:
 
     async def catalog(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `catalog`: the routes whose metadata the sender may read. Those that this node sends to plain readers are `live`."""
-        graphs, specs = self._failover.graphs(), [term.spec for term in self._failover.terms()]
+        graphs = self._failover.graphs()
+        specs = [term.spec for term in self._failover.terms()]
         read = {one.route.address for one in self._bridges.readers()}
         read.update(route.address for spec in specs for route in spec.inputs)
         shared = {*self._bridges.outgoing, *(route.address for spec in specs for route in spec.outputs)}
@@ -214,7 +217,8 @@ class NodeHandlers:
                 text = short_event(bridge.latest())
                 found = [{**row, "latest": text} for row in found]
             rows += found
-        may_read, local = self._may_read(sender), queue_rows(self._runtime.graph)
+        may_read = self._may_read(sender)
+        local = queue_rows(self._runtime.graph)
         for term in self._failover.terms():
             rows += [row for row in self._with_producers(term.flow()) if may_read(row["route"])]
             local += [row | {"task": term.spec.name.text} for row in queue_rows(term.graph)]
@@ -240,7 +244,8 @@ class NodeHandlers:
 
     def _producer(self, row: dict[str, Any], *, newest: bool) -> dict[str, Any]:
         """The name of a row's producer, and whether its incarnation has ended. One that is only `silent` may still run."""
-        sender, directory = row.get("sender", row["producer"]), self._runtime.directory
+        sender = row.get("sender", row["producer"])
+        directory = self._runtime.directory
         tag = bytes.fromhex(sender)
         if not sender or sender != row["producer"]:
             # The reader waits for a producer, or the producer is a task, which outlives its nodes.
@@ -258,7 +263,8 @@ class NodeHandlers:
 
     async def latest(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `latest`: the latest event of a route, if the sender may open its payload."""
-        sight, address = GrantedSight(self._runtime, sender), Address.parse(str(args.get("route", "")))
+        sight = GrantedSight(self._runtime, sender)
+        address = Address.parse(str(args.get("route", "")))
         # The grant is checked first: who may not read a route does not learn whether it is here.
         sight.require_address(Action.PAYLOAD_OPEN, address)
         event = self._newest(address)
@@ -286,7 +292,8 @@ class NodeHandlers:
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> dict[str, Any]:
         """Return the tree of causes, beginning at this node. See `LineageWalk.walk`."""
-        runtime, tasks = self._runtime, {term.spec.name.text: term.graph for term in self._failover.terms()}
+        runtime = self._runtime
+        tasks = {term.spec.name.text: term.graph for term in self._failover.terms()}
         walk = LineageWalk(runtime.graph, tasks, runtime.directory.name_of, self.producers.ask)
         return await walk.walk(event, depth)
 
@@ -335,7 +342,8 @@ class NodeHandlers:
     async def refusals(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `refusals`: actions that this node was denied, on routes that the sender may read. KEY_ADMIN on `>` shows all."""
         self._require_any_grant(sender)
-        runtime, may_read = self._runtime, self._may_read(sender)
+        runtime = self._runtime
+        may_read = self._may_read(sender)
         everything = runtime.is_ours(sender) or administers(runtime.book, sender)
         return {"refused": [row for row in runtime.refusals.recent if everything or may_read(row["route"])]}
 
@@ -345,7 +353,8 @@ class NodeHandlers:
         :raises GrantDenied: if the sender may not know
         """
         self._require_any_grant(sender)
-        book, address = self._runtime.book, Address.parse(str(args.get("route", "")))
+        book = self._runtime.book
+        address = Address.parse(str(args.get("route", "")))
         name = str(args.get("who", sender.name))
         if name != sender.name and not self._runtime.is_ours(sender):
             require_admin(book, sender, f"see what {name} may do", (address.text,))

@@ -63,7 +63,8 @@ class LocalMesh:
 
     def _open_authority(self, now_ms: int) -> AuthorityFolder:
         """Open the authority. On first use it is created, with its key file beside it."""
-        folder, key_file = self.state_dir / "authority", self.state_dir / "root.key"
+        folder = self.state_dir / "authority"
+        key_file = self.state_dir / "root.key"
         if not (folder / "root.sealed").exists():
             lock = RootLock.file(key_file) if key_file.exists() else RootLock.new_file(key_file)
             return AuthorityFolder.found(folder, os.urandom(16), lock, now_ms)

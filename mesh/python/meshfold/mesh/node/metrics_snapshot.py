@@ -40,7 +40,8 @@ class MetricsSnapshot:
 
     def document(self, may_read: Callable[[str], bool] = lambda route: True) -> dict[str, Any]:
         """Return the document, with the routes that may be read. `may_read` gets their short form."""
-        runtime, control = self._runtime, self._voter.control
+        runtime = self._runtime
+        control = self._voter.control
         echo_s = self._receiver.echo_age_s()
         return {
             "node": runtime.name,

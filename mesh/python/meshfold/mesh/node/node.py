@@ -248,7 +248,8 @@ class Node:
         self._check_contract(contract)
         if grace is not None:
             self._running().bridge_factory.limit_grace(r, grace)
-        session, storing = self._running(), (keep, keep_bytes, keep_events, outbox_bytes, token)
+        session = self._running()
+        storing = (keep, keep_bytes, keep_events, outbox_bytes, token)
         live = partial(session.bridge_factory.share, r, express, fence)
         if contract != "at_most_once":
             from meshfold.mesh.store.options import ShareOptions
@@ -305,7 +306,9 @@ class Node:
         from meshfold.mesh.store.options import ReadOptions
 
         self._check_contract(contract := contract or "at_least_once")
-        session, options, source = self._running(), ReadOptions(contract, name, since, site), None
+        session = self._running()
+        options = ReadOptions(contract, name, since, site)
+        source = None
         if site is not None:
             from meshfold.mesh.sites.reader import SiteSource
 
@@ -533,10 +536,8 @@ class Node:
         """
         from meshfold.mesh.work.queues.settings import QueueSettings
 
-        failover, settings = (
-            self._running().failover,
-            QueueSettings.of(name, jobs, descriptor, results, poison, groups),
-        )
+        failover = self._running().failover
+        settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
         return failover.queues.declare(settings, failover.starter(lease, keep, keep_bytes) if host else None)
 
     def query(
@@ -610,7 +611,8 @@ class Node:
         self, command: str, node: str | None, timeout_s: float, args: dict[str, Any]
     ) -> dict[str, Any]:
         session = self._running()
-        runtime, discovery = session.runtime, session.discovery
+        runtime = session.runtime
+        discovery = session.discovery
         if node == self._name and not self._quiet:
             return await session.responder.answer_self(command, args)
         if node is not None:
@@ -695,12 +697,14 @@ class Node:
             self._leave_health = share_health(self._health_listen, source)
 
     async def _end(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         try:
             if session is not None:
                 await session.close()
         finally:
-            leave, self._leave_health = self._leave_health, None
+            leave = self._leave_health
+            self._leave_health = None
             if leave is not None:
                 # In a thread, because it waits for requests that this loop answers.
                 await asyncio.to_thread(leave)

@@ -67,7 +67,9 @@ class NodePlacement:
         #: the windows by route and reading node, and those that the network needs
         self._windows: dict[tuple[Route[Any], str], ReaderWindow] = {}
         self._limited: set[tuple[Route[Any], str]] = set()
-        self._node, self._keep, self._keep_bytes = node, keep, keep_bytes
+        self._node = node
+        self._keep = keep
+        self._keep_bytes = keep_bytes
         self._durable = contract == "effectively_once"
         #: the open bridges by route, direction (True: it leaves) and whether it may lose events
         self._bridges: dict[tuple[Route[Any], bool, bool], Bridge] = {}
@@ -87,7 +89,8 @@ class NodePlacement:
 
     def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
         """See `Placement.check`."""
-        runtime, self._network = self._node.session.runtime, network
+        runtime = self._node.session.runtime
+        self._network = network
         self._require_outside()
         if graph is not self._node.graph:
             raise WiringError(
@@ -133,7 +136,8 @@ class NodePlacement:
         for key in new:
             self._bridges[key].ready(READY_S).result()
         for r, reader in self._limited - self._windows.keys():
-            session, most = self._node.session, self._capacity
+            session = self._node.session
+            most = self._capacity
             if r.schema.id == FRAMES.id:
                 most = min(most, CREDIT_CLASSES["bulk_payload"].envelopes)
             self._windows[r, reader] = ReaderWindow(
@@ -147,7 +151,8 @@ class NodePlacement:
 
     def save(self) -> None:
         """See `Placement.save`."""
-        saves, self._saves = self._saves, False
+        saves = self._saves
+        self._saves = False
         if saves and self._connected():
             # A result that is saved as waiting must not be sent afterwards.
             for window in self._windows.values():

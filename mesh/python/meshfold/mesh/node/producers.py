@@ -34,7 +34,9 @@ class Producers:
     """The queries of a node about causes."""
 
     def __init__(self, runtime: Runtime, requester: Requester, discovery: Discovery) -> None:
-        self._runtime, self._requester, self._discovery = runtime, requester, discovery
+        self._runtime = runtime
+        self._requester = requester
+        self._discovery = discovery
 
     async def ask(self, producer: bytes, event: str, depth: int) -> Tree | None:
         """Return the part of the tree that a producer of this mesh has, or None if it does not run or knows nothing.

@@ -141,7 +141,8 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
 def replay_file(runtime: Runtime, route: Route[Any], path: Path) -> Replayed:
     """Open a recording. Each frame passes the checks of a live one, except for those of its time. See `Node.replay`."""
     runtime.book.require(runtime.identity.tag, Action.REPLAY_READ, route.addr)
-    graph, found = Graph(name="replay"), Replayed()
+    graph = Graph(name="replay")
+    found = Replayed()
     inlet = graph.links.inlet(route, name="recording")
     graph.observe(route, found.append)
     for kind, data in _parts(path, route):

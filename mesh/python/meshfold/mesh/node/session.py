@@ -76,8 +76,10 @@ class Session:
         fail: Callable[[MeshfoldError], None],
     ) -> None:
         runtime = self.runtime = create_runtime(name, context, enrolment, graph, telemetry, quiet=quiet)
-        #: the event loop that everything of the node runs in, and the clock that its messages are stamped with
-        self.loop, self.hlc = runtime.loop, runtime.clock
+        #: the event loop that everything of the node runs in
+        self.loop = runtime.loop
+        #: the clock that stamps its messages
+        self.hlc = runtime.clock
         bridges = self.bridges = Bridges()
         runtime.recorder.attributes = span_attributes(runtime, bridges)
 
@@ -124,7 +126,9 @@ class Session:
         self._payloads = self._payload_client()
 
     def _answer_queries(self) -> NodeHandlers:
-        runtime, responder, bridges = self.runtime, self.responder, self.bridges
+        runtime = self.runtime
+        responder = self.responder
+        bridges = self.bridges
         handlers = NodeHandlers(
             runtime,
             self.requester,

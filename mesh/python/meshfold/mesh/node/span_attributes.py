@@ -48,7 +48,8 @@ def span_attributes(runtime: Runtime, bridges: Bridges) -> SpanAttributes:
         return found
 
     def of_sender(producer: bytes, text: str) -> dict[str, Value]:
-        identity, address = runtime.directory.lookup(producer), address_of(text)
+        identity = runtime.directory.lookup(producer)
+        address = address_of(text)
         if identity is None or address is None:
             return {}
         found: dict[str, Value] = {"meshfold.principal": identity.name}

@@ -78,7 +78,8 @@ class Contacts:
 
     def address(self, heartbeat: Heartbeat) -> Iterator[Addressed]:
         """Cut our heartbeat down to what concerns each recipient."""
-        runtime, own = self._runtime, self._runtime.identity.tag
+        runtime = self._runtime
+        own = self._runtime.identity.tag
         voters = [one.tag for one in runtime.voters]
         for places, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
             routes = [heartbeat.routes[place] for place in places]
@@ -91,14 +92,17 @@ class Contacts:
             yield Addressed(brief, (runtime.subjects.voter_beat(own),))
 
     def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
-        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        runtime = self._runtime
+        now_ms = self._runtime.clock.mono_ms()
         ours = [one.address for one in heartbeat.routes], heartbeat.reads, heartbeat.grants
         theirs = runtime.directory.revision, dict(self.introduced), voters
         basis = ours, theirs, runtime.book.verifications, runtime.policy_epoch
         if basis == self._planned_for and now_ms - self._planned_ms < PLAN_MS:
             return self._parts
         before = self._addressed
-        self._parts, self._planned_for, self._planned_ms = self._plan(heartbeat, voters), basis, now_ms
+        self._parts = self._plan(heartbeat, voters)
+        self._planned_for = basis
+        self._planned_ms = now_ms
         # Without this last heartbeat, former contacts would count us as silent.
         return [*self._parts, *self._split([], [], [], sorted(before - self._addressed - set(voters)))]
 
@@ -128,7 +132,9 @@ class Contacts:
     def _forget(self, tag: bytes) -> None:
         """Drop the heartbeat of a former contact. If it is silent or retired, nobody will tell how far it got."""
         directory = self._runtime.directory
-        identity, incarnation, last = directory.lookup(tag), directory.incarnation(tag), directory.last(tag)
+        identity = directory.lookup(tag)
+        incarnation = directory.incarnation(tag)
+        last = directory.last(tag)
         if (
             identity
             and incarnation

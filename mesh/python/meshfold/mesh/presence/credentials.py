@@ -161,13 +161,15 @@ class Credentials:
 
     async def _fetch_first(self) -> bool:
         """Ask until a voter answers. Return whether the login at the broker has new rights."""
-        runtime, loop = self._runtime, self._runtime.loop
+        runtime = self._runtime
+        loop = self._runtime.loop
         several = len(runtime.voters) > 1
         wait_s = COMMAND_WAIT_S if runtime.quiet else KEYS_WAIT_S
         if runtime.is_voter and several:
             # Voters need a majority to begin, and may be started by hand.
             wait_s = VOTERS_WAIT_S
-        deadline, ask_s = loop.time() + wait_s, KEYS_ASK_S
+        deadline = loop.time() + wait_s
+        ask_s = KEYS_ASK_S
         while True:
             try:
                 return await self._install(await self._ask_keys(ask_s))
@@ -212,7 +214,8 @@ class Credentials:
 
     def _prove(self, voter: Identity, args: dict[str, Any], challenge: str) -> dict[str, Any]:
         """Add a proof for one voter that this node holds the key of its grants."""
-        runtime, incarnation = self._runtime, self._runtime.graph.incarnation
+        runtime = self._runtime
+        incarnation = self._runtime.graph.incarnation
         proof = prove_possession(
             runtime.keys,
             cluster=runtime.context.cluster,
@@ -230,7 +233,8 @@ class Credentials:
         Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds the new grants. Then
         it is saved.
         """
-        runtime, problems = self._runtime, self._runtime.problems
+        runtime = self._runtime
+        problems = self._runtime.problems
         runtime.known_voters.take(VoterState.decode(bytes.fromhex(document["voter_state"])))
         record = PolicyRecord.parse(bytes.fromhex(document["policy"]))
         if record.voters != voters_hash(runtime.voters):
@@ -312,7 +316,9 @@ class Credentials:
 
         :raises FrameRejected: if one does not verify, or has another key
         """
-        runtime, store, save = self._runtime, self._runtime.store, list[Callable[[], None]]()
+        runtime = self._runtime
+        store = self._runtime.store
+        save = list[Callable[[], None]]()
         raw = bytes.fromhex(str(document.get("identity", "")))
         if raw and raw != runtime.identity.raw:
             identity = runtime.directory.admit(raw)
@@ -340,7 +346,8 @@ class Credentials:
                 pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
                 await asyncio.wait_for(wake.wait(), pause_s if self._runtime.grants else GRANTLESS_S)
             wake.clear()
-            renew_login, self._renew_login = self._renew_login, False
+            renew_login = self._renew_login
+            self._renew_login = False
             await self._refresh(renew_login=renew_login)
             if not self._renew_login:
                 self._runtime.login_current.set()
@@ -348,8 +355,10 @@ class Credentials:
     async def _refresh(self, *, renew_login: bool) -> None:
         """Ask the voters, and log in again if the rights of the login have changed."""
         runtime = self._runtime
-        had_grants, self._incomplete = bool(runtime.grants), False
-        again_s, self._again_s = min(max(2 * self._again_s, AGAIN_S), RETRY_S), 0.0
+        had_grants = bool(runtime.grants)
+        self._incomplete = False
+        again_s = min(max(2 * self._again_s, AGAIN_S), RETRY_S)
+        self._again_s = 0.0
         try:
             changed = await self._install(await self._ask_keys(min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX)))
             if changed or renew_login:

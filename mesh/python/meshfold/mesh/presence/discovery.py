@@ -102,7 +102,8 @@ class Discovery:
                 await asyncio.wait_for(self._wake.wait(), pause_s)
                 pause_s = SEEK_S / 2
             self._wake.clear()
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             if self._bridges.outgoing or self._bridges.reads():
                 try:
                     await self._find_contacts()
@@ -142,7 +143,8 @@ class Discovery:
 
     def _introduce(self, rows: list[ContactRow]) -> dict[bytes, list[RouteUse]]:
         """Verify and save contacts. Return their uses by tag."""
-        runtime, valid = self._runtime, dict[str, ContactRow]()
+        runtime = self._runtime
+        valid = dict[str, ContactRow]()
         for row in rows:
             try:
                 identity = runtime.directory.admit(bytes.fromhex(row["identity"]))

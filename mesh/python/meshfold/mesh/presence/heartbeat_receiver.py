@@ -105,7 +105,8 @@ class HeartbeatReceiver:
 
     def _subjects(self) -> set[str]:
         """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""
-        subjects, own = self._runtime.subjects, self._runtime.identity.tag
+        subjects = self._runtime.subjects
+        own = self._runtime.identity.tag
         if self._runtime.quiet:
             return {subjects.voter_beats}
         if self._runtime.is_voter:
@@ -131,8 +132,10 @@ class HeartbeatReceiver:
             self._keys_wanted.set()
 
     def _on_pulse(self, message: Message) -> None:
-        runtime, followed = self._runtime, self._followed.get(message.subject)
-        now_ms, mono_ms = runtime.clock.now_ms(), runtime.clock.mono_ms()
+        runtime = self._runtime
+        followed = self._followed.get(message.subject)
+        now_ms = runtime.clock.now_ms()
+        mono_ms = runtime.clock.mono_ms()
         if followed is None or not followed.stream.take_pulse(message.data, now_ms):
             self._ask_for_whole(message.subject)
             return
@@ -150,7 +153,8 @@ class HeartbeatReceiver:
 
     def _on_signed(self, message: Message) -> None:
         sender, header, heartbeat = self._open(message)
-        followed, signed_ms = self._followed.get(message.subject), header.hlc >> 16
+        followed = self._followed.get(message.subject)
+        signed_ms = header.hlc >> 16
         if followed is not None and followed.incarnation != header.incarnation:
             followed = None
         if not heartbeat.base:
@@ -166,14 +170,17 @@ class HeartbeatReceiver:
 
     def _ask_for_whole(self, subject: str) -> None:
         """Ask the sender on a subject for a whole heartbeat. That needs no signature: it changes nothing but the size."""
-        runtime, subjects = self._runtime, self._runtime.subjects
+        runtime = self._runtime
+        subjects = self._runtime.subjects
         with contextlib.suppress(TransportClosed):
             to = subjects.beat(runtime.identity.tag, subjects.sender_of_beat(subject))
             runtime.transport.send(to, RESYNC + subject.encode())
 
     def _advance(self, followed: _Followed, changed: list[Checkpoint], mono_ms: int) -> None:
         """Apply the newest heartbeat of a stream."""
-        runtime, sender, incarnation = self._runtime, followed.sender, followed.incarnation
+        runtime = self._runtime
+        sender = followed.sender
+        incarnation = followed.incarnation
         heartbeat = followed.stream.heartbeat
         if incarnation == runtime.graph.incarnation and runtime.is_ours(sender):
             self._echo_ns = mono_ms * 1_000_000
@@ -191,7 +198,8 @@ class HeartbeatReceiver:
         followed.until_ms = mono_ms + int(KNOWN_S * 1000)
 
     def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
-        runtime, subjects = self._runtime, self._runtime.subjects
+        runtime = self._runtime
+        subjects = self._runtime.subjects
         introduced = Introduced.parse(message.data)
         sender = runtime.directory.admit(introduced.identity)
         if runtime.is_retired(sender):
@@ -242,7 +250,8 @@ class HeartbeatReceiver:
     def _take(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
         """Pass a checked heartbeat to the directory and the bridges."""
         directory = self._runtime.directory
-        former, last = directory.incarnation(sender.tag), directory.last(sender.tag)
+        former = directory.incarnation(sender.tag)
+        last = directory.last(sender.tag)
         if directory.heard(sender.tag, incarnation, heartbeat) and former is not None:
             self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
         self._bridges.on_checkpoints(Producer(sender.tag, incarnation), heartbeat.routes)
@@ -271,7 +280,8 @@ class HeartbeatReceiver:
 
         :raises FrameRejected: if a record in it does not verify
         """
-        runtime, opener = self._runtime, self._runtime.opener
+        runtime = self._runtime
+        opener = self._runtime.opener
         if runtime.is_ours(sender) and heartbeat.start and runtime.start_record is not None:
             life = incarnation.hex()
             runtime.problems.report(
@@ -303,7 +313,8 @@ class HeartbeatReceiver:
         """Note that producers which fell silent have ended without a clean stop."""
         directory = self._runtime.directory
         for tag in directory.tags():
-            heartbeat, incarnation = directory.last(tag), directory.incarnation(tag)
+            heartbeat = directory.last(tag)
+            incarnation = directory.incarnation(tag)
             silent = heartbeat is not None and not heartbeat.closing and not directory.alive(tag)
             if silent and incarnation is not None:
                 self._bridges.producer_ended(tag, incarnation, clean=False)

@@ -57,14 +57,18 @@ class StreamWriter:
 
         :param now_ms: the wall clock
         """
-        last, chain, self._last = self._last, self._chain, heartbeat
+        last = self._last
+        chain = self._chain
+        self._last = heartbeat
         if last is not None and chain is not None and _fixed(last) == _fixed(heartbeat):
             same = last.routes == heartbeat.routes and last.groups == heartbeat.groups
             recent = 0 <= now_ms - self._signed_ms < SIGN_MS and policy_epoch == self._policy_epoch
             if same and recent and len(chain) and heartbeat.counter == last.counter + 1:
                 return PULSE + chain.reveal()
             heartbeat = _changes(last, heartbeat, chain.anchor)
-        self._chain, self._signed_ms, self._policy_epoch = HashChain(), now_ms, policy_epoch
+        self._chain = HashChain()
+        self._signed_ms = now_ms
+        self._policy_epoch = policy_epoch
         return structs.replace(heartbeat, anchor=self._chain.anchor)
 
 
@@ -118,7 +122,8 @@ class StreamReader:
             groups=changes.groups,
             anchor=changes.anchor,
         )
-        self._link, self._signed_ms = changes.anchor, signed_ms
+        self._link = changes.anchor
+        self._signed_ms = signed_ms
         return True
 
     def take_pulse(self, pulse: bytes, now_ms: int) -> bool:

@@ -112,7 +112,8 @@ class Heartbeats:
         self._counter += 1
         self._last = self._compose(self._counter, closing)
         # A stream is kept only if its heartbeat was sent.
-        streams, self._streams = self._streams, {}
+        streams = self._streams
+        self._streams = {}
         for heartbeat, subjects in self._contacts.address(self._last):
             stream = streams.get(subjects) or StreamWriter()
             short = stream.shorten(heartbeat, runtime.clock.now_ms(), runtime.policy_epoch)
@@ -142,7 +143,8 @@ class Heartbeats:
             self._runtime.transport.send(subject, data)
 
     def _seal(self, heartbeat: Heartbeat) -> bytes:
-        runtime, own = self._runtime, self._runtime.identity.tag
+        runtime = self._runtime
+        own = self._runtime.identity.tag
         subject = runtime.subjects.node("h", own)
         # Sealed for the sender's own subject, so that all recipients get the same bytes.
         frame = runtime.sealer.seal_members(

@@ -73,7 +73,8 @@ class KeyRelay:
         return age_ms is None or age_ms > POLICY_LATE_MS
 
     async def _run(self) -> None:
-        runtime, wanted = self._runtime, self._policy_sync.keys_wanted
+        runtime = self._runtime
+        wanted = self._policy_sync.keys_wanted
         while True:
             await wanted.wait()
             wanted.clear()

@@ -68,7 +68,8 @@ class MemberSubscriber:
                     self._take(await self._ask(self._position() | {"wait": True}, WAIT_S + ALIVE_S))
                 except MeshfoldError:
                     # `everyone` asks again, and raises the error if it lasts.
-                    self._voter, self._awaited = b"", ""
+                    self._voter = b""
+                    self._awaited = ""
         self._awaited = ""
 
     def _position(self) -> dict[str, Any]:
@@ -104,7 +105,8 @@ class MemberSubscriber:
         raise TransportTimeout("no voter has sent all of its member list", fix="try again")
 
     def _copied(self) -> Everyone:
-        entries, admit = self._list.entries.values(), self._runtime.directory.admit
+        entries = self._list.entries.values()
+        admit = self._runtime.directory.admit
         living = [admit(one.identity) for one in entries if one.state == "alive"]
         return Everyone(living, sorted(one.name for one in entries if one.state == "silent"))
 

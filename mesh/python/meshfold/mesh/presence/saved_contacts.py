@@ -56,7 +56,8 @@ class SavedContacts:
 
     def nearby(self) -> list[Identity]:
         """The nodes of this state folder and their contacts, which can be asked while no voter says who is alive."""
-        runtime, found = self._runtime, list[Identity]()
+        runtime = self._runtime
+        found = list[Identity]()
         for folder in (runtime.context.state_dir, *runtime.context.state_dir.glob("nodes/*")):
             own = [path.read_bytes().hex() for path in folder.glob("identity")]
             for text in (*own, *(row["identity"] for row in _read(folder / FILE).values())):

@@ -31,7 +31,8 @@ class LineageWalk:
     def __init__(
         self, graph: Graph, tasks: Mapping[str, Graph], name_of: Callable[[bytes], str], ask: AskProducer
     ) -> None:
-        self._graphs, self._graph = (graph, *tasks.values()), graph
+        self._graphs = (graph, *tasks.values())
+        self._graph = graph
         self._tasks = {one.producer: one for one in tasks.values()}
         self._task_names = {one.producer: name for name, one in tasks.items()}
         self._name_of = name_of

@@ -45,8 +45,10 @@ class ClockCheck:
     """Compares the clock of one node with others."""
 
     def __init__(self, runtime: Runtime, requester: Requester, responder: Responder) -> None:
-        identity, self._known_voters = runtime.identity, runtime.known_voters
-        self._name, self._tag = identity.name, identity.tag
+        identity = runtime.identity
+        self._known_voters = runtime.known_voters
+        self._name = identity.name
+        self._tag = identity.tag
         self._requester = requester
         self._clock = runtime.clock
         self._directory = runtime.directory
@@ -144,7 +146,8 @@ class ClockCheck:
             self._suspects.pop(tag, None)
 
     async def _offset(self, other: Identity) -> int | None:
-        begun_ms, begun_mono_ms = self._clock.now_ms(), self._clock.mono_ms()
+        begun_ms = self._clock.now_ms()
+        begun_mono_ms = self._clock.mono_ms()
         try:
             answer = await self._requester.ask(other, "clock", {}, ASK_S)
             theirs_ms = int(answer["now_ms"])

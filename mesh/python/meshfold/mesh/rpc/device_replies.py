@@ -62,7 +62,8 @@ class DeviceReplies:
 
     def _close_if_idle(self) -> None:
         if self._used or self._waiting or self.queued:
-            self._used, self._timer = False, self._loop.call_later(IDLE_S, self._close_if_idle)
+            self._used = False
+            self._timer = self._loop.call_later(IDLE_S, self._close_if_idle)
         else:
             self.close()
 

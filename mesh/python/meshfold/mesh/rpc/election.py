@@ -86,7 +86,8 @@ class MeshElectorate:
             own.ends_s = max(own.led_s, time.monotonic()) + CANDIDATE_S
 
     async def _ask_for_lease(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
-        asked, sent_ns = {"name": name, "claim": claim, "lease_s": lease_s}, time.monotonic_ns()
+        asked = {"name": name, "claim": claim, "lease_s": lease_s}
+        sent_ns = time.monotonic_ns()
         try:
             answer = await self._voters.ask_once("election_campaign", asked, self._campaign_s)
         except TransportTimeout as error:
@@ -196,7 +197,8 @@ class Election:
         return self._run(self._resign())
 
     async def _resign(self) -> bool:
-        lease, self._lease = self._lease, None
+        lease = self._lease
+        self._lease = None
         if lease is None:
             return False
         await lease.resign()
@@ -223,6 +225,7 @@ class Election:
             except (TransportTimeout, TransportClosed, NoQuorum, NotLeader):
                 found = None
             if first or found != last:
-                first, last = False, found
+                first = False
+                last = found
                 yield found
             await asyncio.sleep(OBSERVE_S)

@@ -107,7 +107,9 @@ class RequestListener(Generic[Request]):
             self.take(message)
 
     def _take_from_channel(self, claimed: bytes, message: Message) -> None:
-        runtime, data, now_ms = self._runtime, message.data, self._runtime.clock.mono_ms()
+        runtime = self._runtime
+        data = message.data
+        now_ms = self._runtime.clock.mono_ms()
         channel = runtime.channels.of(data)
         if channel is None:
             if not message.reply:
@@ -122,7 +124,8 @@ class RequestListener(Generic[Request]):
         self._begin(sender, request, message.reply, lambda answer: channel.seal_answer(encode(answer), data))
 
     def _take_from_box(self, message: Message) -> None:
-        runtime, share = self._runtime, b""
+        runtime = self._runtime
+        share = b""
         opened = open_message(runtime, message.data, message.subject)
         if opened.header.kind != self._kind:
             raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
@@ -151,7 +154,8 @@ class RequestListener(Generic[Request]):
 
     def _accept_channel(self, opened: OpenedControl, theirs: bytes) -> bytes:
         """Set up the channel that a box asks for, and return our key for it."""
-        runtime, share = self._runtime, KeyShare(self._runtime.clock.mono_ms())
+        runtime = self._runtime
+        share = KeyShare(self._runtime.clock.mono_ms())
         asker = Party(opened.sender.node_pub, opened.header.incarnation, theirs)
         answerer = Party(runtime.identity.node_pub, runtime.graph.incarnation, share.public)
         runtime.channels.add_incoming(

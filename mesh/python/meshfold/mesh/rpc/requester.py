@@ -69,7 +69,8 @@ class Requester:
         """
         runtime = self._runtime
         query = Query(command, args, [grant.raw for grant in runtime.grants.values()])
-        subjects, tag = runtime.subjects, recipient.tag
+        subjects = runtime.subjects
+        tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
         document = await self.send(recipient, query, subject, timeout_s)
         return check_answer(command, document, recipient, runtime.book)
@@ -83,7 +84,8 @@ class Requester:
         :raises MeshfoldError: the error that it answered with, as the same class
         :raises FrameRejected: if the answer is not authentic, or invalid
         """
-        runtime, answer = self._runtime, None
+        runtime = self._runtime
+        answer = None
         now_ms = runtime.clock.mono_ms()
         channel = runtime.channels.to(recipient.tag, now_ms)
         incarnation = runtime.directory.incarnation(recipient.tag)
@@ -113,7 +115,8 @@ class Requester:
         sent_ms: int,
     ) -> Answer | None:
         """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
-        runtime, grants = self._runtime, record.grants
+        runtime = self._runtime
+        grants = record.grants
         shown = isinstance(record, Write) and self._shown.get(channel) == grants
         body = encode(structs.replace(record, grants=[] if shown else grants, wrap=runtime.wrap_record))
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
@@ -141,7 +144,8 @@ class Requester:
 
     async def _offering(self, recipient: Identity, record: Query | Write, subject: str, end: float) -> Answer:
         """Send a request in a box. It asks for a channel, unless another one has just done so."""
-        now_ms, offered_ms = self._runtime.clock.mono_ms(), self._offered_ms.get(recipient.tag)
+        now_ms = self._runtime.clock.mono_ms()
+        offered_ms = self._offered_ms.get(recipient.tag)
         if offered_ms is not None and now_ms - offered_ms < OFFER_MS:
             return await self._in_box(recipient, record, subject, end, None)
         self._offered_ms[recipient.tag] = now_ms
@@ -153,7 +157,8 @@ class Requester:
     async def _in_box(
         self, recipient: Identity, record: Query | Write, subject: str, end: float, share: KeyShare | None
     ) -> Answer:
-        runtime, public = self._runtime, b"" if share is None else share.public
+        runtime = self._runtime
+        public = b"" if share is None else share.public
         for _ in range(ATTEMPTS_MAX):
             nonce = self._nonces.get(recipient.tag, b"")
             body = encode(structs.replace(record, nonce=nonce, wrap=runtime.wrap_record, share=public))
@@ -191,7 +196,8 @@ class Requester:
             raise FrameRejected("role", "another node answered")
         answer = decode(opened.body, Answer)
         if share is not None and answer.share and not answer.nonce:
-            runtime, header = self._runtime, opened.header
+            runtime = self._runtime
+            header = opened.header
             asker = Party(runtime.identity.node_pub, runtime.graph.incarnation, share.public)
             answerer = Party(opened.sender.node_pub, header.incarnation, answer.share)
             runtime.channels.add_outgoing(share.agree(runtime.context.cluster, header.suite, asker, answerer))
@@ -217,7 +223,8 @@ def _unanswered(
 
 def _remote_error(answer: Answer) -> MeshfoldError:
     """The error of an answer as its own class, so that callers can catch it like a local one."""
-    code, message = answer.error, answer.message
+    code = answer.error
+    message = answer.message
     if code == errors.NotLeader.code:
         return errors.NotLeader(message, leader=answer.reason or None)
     for name in errors.__all__:

@@ -145,11 +145,15 @@ class VoterClient:
         self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
     ) -> dict[str, Any]:
         loop = asyncio.get_running_loop()
-        began_s, order = loop.time(), self._order()
+        began_s = loop.time()
+        order = self._order()
         pending: dict[asyncio.Task[dict[str, Any]], Identity] = {}
-        answered, why = set[bytes](), ""
+        answered = set[bytes]()
+        why = ""
         refusal: MeshfoldError | None = None
-        queue, round_pause_s, timeout_s_max = list(order), PAUSE_S, max(timeout_s, ASK_S_MAX)
+        queue = list(order)
+        round_pause_s = PAUSE_S
+        timeout_s_max = max(timeout_s, ASK_S_MAX)
         try:
             while True:
                 waits = not queue
@@ -171,7 +175,8 @@ class VoterClient:
                         if any(one.name == error.fields.get("leader") for one in pending.values()):
                             # The leader has the query and is only slow. The other voters would say the same.
                             answered.update(one.tag for one in queue)
-                            queue, waits = [], False
+                            queue = []
+                            waits = False
                             round_pause_s = min((loop.time() - began_s) / 2, SLOW_PAUSE_S_MAX)
                         continue
                     except MeshfoldError as error:

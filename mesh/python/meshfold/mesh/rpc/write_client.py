@@ -117,7 +117,8 @@ class WriteClient:
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
         )
-        runtime, server = self._runtime, self._write_servers.get(r.address)
+        runtime = self._runtime
+        server = self._write_servers.get(r.address)
         if server is not None and not server.closed and node in (None, runtime.identity.name):
             outcome = server.take(runtime.identity, write)
             return _read(r, outcome if isinstance(outcome, dict) else await outcome, runtime.identity)
@@ -168,7 +169,8 @@ class WriteClient:
 
     def _owners(self, r: Route[Any], node: str | None = None) -> list[Identity]:
         """The living nodes that share the route and may own it; with `node` only the one of that name."""
-        directory, book = self._runtime.directory, self._runtime.book
+        directory = self._runtime.directory
+        book = self._runtime.book
         return [
             owner
             for tag in directory.owners(r.address)
@@ -191,7 +193,8 @@ def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
 
 def _read(r: Route[T], document: dict[str, Any], owner: Identity) -> WriteAnswer[T]:
     try:
-        state, write = document["state"], str(document["write"])
+        state = document["state"]
+        write = str(document["write"])
         raw = a2b_base64(document["value"]) if "value" in document else None
     except (KeyError, TypeError, ValueError):
         raise FrameRejected("format", f"{owner.name} answers a request with what is none") from None

@@ -153,7 +153,8 @@ class WriteServer:
         if not runtime.is_ours(writer):
             decision = runtime.book.require(writer.tag, Action.WRITE_REQUEST, self._route.addr)
             if decision.limits:
-                size_bytes, now_ns = len(write.value), runtime.clock.mono_ns()
+                size_bytes = len(write.value)
+                now_ns = runtime.clock.mono_ns()
                 runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         if write.schema != self._route.schema.id:
             raise SchemaMismatch(
@@ -219,7 +220,8 @@ class WriteServer:
         """Accept no more requests. Idempotent."""
         self.closed = True
         if self._subscription is not None:
-            subscription, self._subscription = self._subscription, None
+            subscription = self._subscription
+            self._subscription = None
             await subscription.close()
         await self._listener.close()
         self._device.close()

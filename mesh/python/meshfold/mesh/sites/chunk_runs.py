@@ -40,8 +40,11 @@ class OpenRun(msgspec.Struct):
         waiting = dict.fromkeys(self.producers, True)
         for header in headers:
             waiting[header.sender_tag] = header.kind is FrameKind.CHUNK and not header.flags & Flags.LAST
-        self.parcels, self.producers = self.parcels + 1, [tag for tag, waits in waiting.items() if waits]
+        self.parcels = self.parcels + 1
+        self.producers = [tag for tag, waits in waiting.items() if waits]
         if self.producers and self.parcels < RUN_MAX:
             return 0
-        length, self.parcels, self.producers = self.parcels, 0, []
+        length = self.parcels
+        self.parcels = 0
+        self.producers = []
         return length

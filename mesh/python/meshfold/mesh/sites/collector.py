@@ -45,11 +45,15 @@ class Collector(Follower):
 
     def __init__(self, parts: Parts, route: Route[Any], place: bytes, recipient: bytes, peer: str) -> None:
         self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
-        log, position = parts.durable.log, self._place.store
+        log = parts.durable.log
+        position = self._place.store
         super().__init__(
             parts.runtime, parts.policy_sync, log.proofs, log.entries([route], position), [route], position
         )
-        self._log, self._route, self._recipient, self._peer = log, route, recipient, peer
+        self._log = log
+        self._route = route
+        self._recipient = recipient
+        self._peer = peer
         self._vouchers = Vouchers(parts.voter_client)
         #: frames with a valid signature, each with the voucher that it came with, if any
         self._found: list[tuple[bytes, bytes]] = []
@@ -69,7 +73,8 @@ class Collector(Follower):
         return Action.REPLAY_READ
 
     async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> None:
-        opener, tag = self._runtime.opener, Header.parse(frame).sender_tag
+        opener = self._runtime.opener
+        tag = Header.parse(frame).sender_tag
         if not is_mirror(route.address):
             opener.verify_stored(
                 route.addr, frame, await self._proofs.writer(route.addr, tag, entry), route.secrecy
@@ -106,11 +111,14 @@ class Collector(Follower):
             async with asyncio.timeout(linger_s) as linger:
                 while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
                     await self.poll()
-        found, self._found, self._found_bytes = self._found, [], 0
+        found = self._found
+        self._found = []
+        self._found_bytes = 0
         state = await self._log.state(self._route) if latest and found else None
         new: list[tuple[bytes, bytes]] = []
         for theirs, frame in found:
-            header, token = Header.parse(frame), state.token if state else 0
+            header = Header.parse(frame)
+            token = state.token if state else 0
             query = Vouch(
                 self._recipient, self._route.address, header.sender_tag, header.key_epochs, token, theirs
             )
@@ -125,11 +133,14 @@ class Collector(Follower):
 
     def _is_new(self, header: Header, site: str) -> bool:
         """Note a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
-        place, source = self._place, bytes.fromhex(site) + header.sender_tag + header.incarnation
-        frames, number = place.frames.touch(source + header.generation.to_bytes(4)), header.frame_ctr // 2 + 1
+        place = self._place
+        source = bytes.fromhex(site) + header.sender_tag + header.incarnation
+        frames = place.frames.touch(source + header.generation.to_bytes(4))
+        number = header.frame_ctr // 2 + 1
         if frames.leading(number, number):
             return False
-        follows, late = number == frames.last + 1, number < frames.last
+        follows = number == frames.last + 1
+        late = number < frames.last
         frames.add(number, number)
         if count := events_of(header):
             events = place.events.touch(source)

@@ -69,8 +69,12 @@ class Endpoint:
         refusal: Callable[[str], str],
         new_id: Callable[[], bytes],
     ) -> None:
-        self._tunnel, self._journal, self._rules = tunnel, journal, rules
-        self._may_leave, self._refusal, self._new_id = may_leave, refusal, new_id
+        self._tunnel = tunnel
+        self._journal = journal
+        self._rules = rules
+        self._may_leave = may_leave
+        self._refusal = refusal
+        self._new_id = new_id
         self._totals = journal.totals
         self._out: list[bytes] = []
         self._greeted_ms: deque[int] = deque(maxlen=GREETINGS_MAX)
@@ -101,12 +105,14 @@ class Endpoint:
             return
         self._totals.sender_behind = packet.behind
         self._totals.received_bytes += len(message)
-        self._totals.heard_ms, self._calls = now.wall_ms, 0
+        self._totals.heard_ms = now.wall_ms
+        self._calls = 0
         self._call_ms = now.mono_ms + PING_INTERVALS * self._rules.interval_ms
         self._present_until_ms = now.mono_ms + SILENT_INTERVALS * self._rules.interval_ms
 
     def _greet(self, hello: bytes, now: Now) -> None:
-        share, greeted = self._tunnel.peer_share, self._greeted_ms
+        share = self._tunnel.peer_share
+        greeted = self._greeted_ms
         reply = self._tunnel.greet(hello)
         if share != self._tunnel.peer_share:
             self._begin()
@@ -188,17 +194,20 @@ class Endpoint:
             for sender in senders:
                 self._sign(sender.offer(now.wall_ms, now.mono_ms, rules.interval_ms))
         self._journal.commit()
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         return out
 
     def _renew_budget(self, now: Now) -> None:
-        budget, totals = self._budget, self._totals
+        budget = self._budget
+        totals = self._totals
         if budget is None:
             totals.spent_bytes = 0
         elif (period := now.wall_ms // 1000 // budget.period_s) != totals.period:
             # What exceeded the budget is taken from the next periods. A clock that is set back gives nothing.
             earned = max(0, period - totals.period) * budget.size_bytes
-            totals.period, totals.spent_bytes = period, max(0, totals.spent_bytes - earned)
+            totals.period = period
+            totals.spent_bytes = max(0, totals.spent_bytes - earned)
 
     def _allowed_senders(self) -> list[Sender]:
         for route, lane in self._journal.outgoing.items():
@@ -208,14 +217,16 @@ class Endpoint:
 
     def _send_parcels(self, senders: list[Sender]) -> None:
         """Send by priority, and metadata first within one. Equal lanes take turns."""
-        totals, in_flight = self._totals, sum(sender.in_flight_bytes for sender in senders)
+        totals = self._totals
+        in_flight = sum(sender.in_flight_bytes for sender in senders)
         default = ORDINARY if self._rules.metadata_first else 0
 
         def rank_of(sender: Sender) -> tuple[int, bool]:
             return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
 
         for (rank, payloads), equals in groupby(sorted(senders, key=rank_of), rank_of):
-            share, turns = ORDINARY_SHARE if rank == ORDINARY and payloads else 1, deque(equals)
+            share = ORDINARY_SHARE if rank == ORDINARY and payloads else 1
+            turns = deque(equals)
             while turns and self._affords(share):
                 sender = turns.popleft()
                 if (found := sender.next(room=in_flight < share * WINDOW_BYTES)) is None:

@@ -38,12 +38,18 @@ class Exporter:
     def __init__(
         self, parts: Parts, journal: Journal, lane: Lane, route: Route[Any], settings: Settings
     ) -> None:
-        self._parts, self._log, self._journal = parts, parts.durable.log, journal
-        self._lane, self._route, self._settings, self._rules = lane, route, settings, settings.rules
+        self._parts = parts
+        self._log = parts.durable.log
+        self._journal = journal
+        self._lane = lane
+        self._route = route
+        self._settings = settings
+        self._rules = settings.rules
 
     def _waits_in_store(self) -> bool:
         """Whether new values are left in the store, where snapshots replace them by newer ones."""
-        lane, rules = self._lane, self._rules
+        lane = self._lane
+        rules = self._rules
         if not (lane.latest and covered(rules.newest_first, self._route.address)):
             return False
         lag_ms = self._journal.lag_ms(lane, self._parts.runtime.clock.now_ms())
@@ -54,7 +60,9 @@ class Exporter:
 
         :param working: is called after each step
         """
-        lane, rules, settings = self._lane, self._rules, self._settings
+        lane = self._lane
+        rules = self._rules
+        settings = self._settings
         assert settings.theirs is not None
         peer = settings.their_voters, settings.theirs.fingerprint
         if self._waits_in_store():
@@ -70,13 +78,15 @@ class Exporter:
                     for voucher, group in groupby(found, lambda one: one[0]):
                         self._append(voucher, [frame for _, frame in group])
                     # A snapshot has the effect of the events that `latest` removes.
-                    lane.place, lane.skipped = collector.place, 0 if lane.latest else collector.skipped
+                    lane.place = collector.place
+                    lane.skipped = 0 if lane.latest else collector.skipped
                     working()
                 elif collector.caught_up:
                     working()
 
     def _append(self, voucher: bytes, frames: list[bytes]) -> None:
-        lane, payloads = self._lane, not self._lane.route.endswith(METADATA)
+        lane = self._lane
+        payloads = not self._lane.route.endswith(METADATA)
         if not payloads:
             frames = [
                 split_frame(frame)[0] for frame in frames if Header.parse(frame).kind is FrameKind.EVENT
@@ -91,7 +101,8 @@ class Exporter:
 
     async def acknowledge(self) -> None:
         """Tell producers which of their events the other site has signed for, until cancelled."""
-        lane, attempts = self._lane, 0
+        lane = self._lane
+        attempts = 0
         while True:
             await asyncio.sleep(self._rules.interval_s / 4)
             first = max(lane.done, lane.floor.parcels)
@@ -114,7 +125,8 @@ class Exporter:
 
     def _newest(self, numbers: range) -> list[Header]:
         """Return the last batch and the last part of a snapshot of each incarnation in these parcels."""
-        newest, directory = dict[tuple[bytes, bytes, bool], Header](), self._parts.runtime.directory
+        newest = dict[tuple[bytes, bytes, bool], Header]()
+        directory = self._parts.runtime.directory
         for number in numbers:
             parcel = self._journal.parcel(self._lane, number)
             with contextlib.suppress(FrameRejected):

@@ -41,8 +41,12 @@ class Importer:
         rules: Rules,
         fingerprint: str,
     ) -> None:
-        self._log, self._journal, self._lane = log, journal, lane
-        self.mirror, self._rules, self._fingerprint = mirror, rules, fingerprint
+        self._log = log
+        self._journal = journal
+        self._lane = lane
+        self.mirror = mirror
+        self._rules = rules
+        self._fingerprint = fingerprint
         #: set it when the lane has new parcels
         self.wake = asyncio.Event()
         self._declared = False
@@ -81,7 +85,8 @@ class Importer:
 
         :param working: is called after each step
         """
-        lane, rules = self._lane, self._rules
+        lane = self._lane
+        rules = self._rules
         retention = Retention(None if lane.latest else rules.keep_s, rules.keep_bytes)
         while True:
             declared = await self._log.declare(self.mirror, "at_least_once", retention)
@@ -89,15 +94,20 @@ class Importer:
             if lane.place not in (b"", generation.encode()):
                 self._journal.totals.refills += 1
                 self._journal.store_again(lane)
-            lane.place, self._declared = generation.encode(), True
+            lane.place = generation.encode()
+            self._declared = True
             await self._store(declared, working)
 
     async def _store(self, declared: Declared, working: Callable[[], None]) -> None:
-        lane, journal, payloads = self._lane, self._journal, not self._lane.route.endswith(METADATA)
+        lane = self._lane
+        journal = self._journal
+        payloads = not self._lane.route.endswith(METADATA)
         # Readers detect duplicates by the original frames, so the batches of a mirror only need numbers that are new.
-        origin, numbers = Origin.logical(b"link", os.urandom(8)), itertools.count(1)
+        origin = Origin.logical(b"link", os.urandom(8))
+        numbers = itertools.count(1)
         while self._declared:
-            number, chain = journal.unstored(lane), lane.id
+            number = journal.unstored(lane)
+            chain = lane.id
             if number is None:
                 working()
                 self.wake.clear()
@@ -127,7 +137,8 @@ class Importer:
             self._track(seq, hashlib.sha256(pack(frames)).digest())
 
     def _track(self, seq: int, digest: bytes) -> None:
-        entries, outages = self._lane.entries, self._log.jetstream.outages
+        entries = self._lane.entries
+        outages = self._log.jetstream.outages
         if len(entries) > ENTRIES_MAX and outages == self._outages and entries[-1][0] < seq:
             entries.pop()
         entries.append((seq, digest))

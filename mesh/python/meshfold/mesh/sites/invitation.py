@@ -76,9 +76,11 @@ def invite(
     :raises ConfigError: if a name or the URL is invalid, the link exists, or this folder cannot run its node
     :raises OSError: if the folder cannot be written
     """
-    name, key = name or context.mesh, os.urandom(32)
+    name = name or context.mesh
+    key = os.urandom(32)
     link_node(name)
-    folder, until_ms = LinkFolder(context.state_dir, site), int((time.time() + valid_s) * 1000)
+    folder = LinkFolder(context.state_dir, site)
+    until_ms = int((time.time() + valid_s) * 1000)
     with _creating(context, folder, relay, rules, key) as (card, voters):
         folder.write(Settings(relay, rules, secret := os.urandom(32), card, None, until_ms, voters, b""))
     return _Token(name, relay, secret, key, card, voters, until_ms).encode()
@@ -124,7 +126,8 @@ def _creating(
 
 
 def _enrol(context: Context, folder: LinkFolder, rules: Rules, key: bytes) -> tuple[Card, bytes]:
-    node, now_ms = folder.node, time.time_ns() // 1_000_000
+    node = folder.node
+    now_ms = time.time_ns() // 1_000_000
     if context.member == node:
         enrolment = MemberFolder.open(context.state_dir).enrolment()
     elif context.authority_dir is not None:

@@ -238,16 +238,21 @@ class Journal:
             "DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, lane.head.parcels)
         )
         self._db.execute("UPDATE overtaking SET stored = 0 WHERE lane = ?", (lane.key,))
-        lane.done, lane.entries = lane.floor.parcels, []
+        lane.done = lane.floor.parcels
+        lane.entries = []
 
     def restart(self, lane: Lane, lane_id: bytes, floor: Mark) -> int:
         """Go on from a mark. Only early parcels behind it stay, if the chain is the same. Return the events that overtook before it."""
-        last, events = floor.parcels if lane_id == lane.id else 2**62, 0
+        last = floor.parcels if lane_id == lane.id else 2**62
+        events = 0
         while lane.early.ranges and lane.early.ranges[0][0] <= last:
             number, parcel = self._release(lane)
             events += parcel.events if lane_id == lane.id and self._has_overtaken(lane, number) else 0
         self._remove(lane, last)
-        lane.id, lane.floor, lane.head, lane.done = lane_id, floor, floor, floor.parcels
+        lane.id = lane_id
+        lane.floor = floor
+        lane.head = floor
+        lane.done = floor.parcels
         return events
 
     def _remove(self, lane: Lane, last: int) -> None:
@@ -257,7 +262,8 @@ class Journal:
 
     def rechain(self, lane: Lane) -> None:
         """Compute the marks anew from the parcels. Otherwise the ends could never agree about a damaged one."""
-        last, lane.head = lane.head.parcels, lane.floor
+        last = lane.head.parcels
+        lane.head = lane.floor
         for number in range(lane.floor.parcels + 1, last + 1):
             self.append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
 

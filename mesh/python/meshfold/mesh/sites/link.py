@@ -122,10 +122,16 @@ class _Link:
     ) -> None:
         parts = self._parts = node.session.site_parts()
         runtime = self._runtime = parts.runtime
-        self._folder, self._invitation = folder, settings.invitation
-        self._log, self._voters, self._policy_sync = parts.durable.log, parts.voter_client, parts.policy_sync
-        self._site, self._settings, self._rules = folder.site, settings, settings.rules
-        self._journal, self._tasks = journal, tasks
+        self._folder = folder
+        self._invitation = settings.invitation
+        self._log = parts.durable.log
+        self._voters = parts.voter_client
+        self._policy_sync = parts.policy_sync
+        self._site = folder.site
+        self._settings = settings
+        self._rules = settings.rules
+        self._journal = journal
+        self._tasks = tasks
         #: the tasks that run until they are cancelled; a task group would cancel them only once
         self.jobs: list[asyncio.Task[None]] = []
         tunnel = Tunnel(
@@ -180,13 +186,15 @@ class _Link:
         return self._endpoint.post(message, self._now())
 
     def _may_leave(self, lane: str) -> bool:
-        route, grants = address_of(lane), self._runtime.book.grants_of(self._runtime.identity.tag)
+        route = address_of(lane)
+        grants = self._runtime.book.grants_of(self._runtime.identity.tag)
         allowed = selects(self._rules.routes, route) and carries(grants, route, self._invitation)
         # A node that hears no voter would not learn of a revocation.
         return allowed and self._policy_sync.may_send(None)
 
     def _refusal(self, lane: str) -> str:
-        route, runtime = address_of(lane), self._runtime
+        route = address_of(lane)
+        runtime = self._runtime
         try:
             address = self._address(route)
         except WiringError:
@@ -200,7 +208,8 @@ class _Link:
 
     def _note(self, subject: str, problem: str = "") -> None:
         """Set or clear a problem, for `meshfold link ls`, the node's health and the log."""
-        problems, key = self._journal.totals.problems, f"link {subject}"
+        problems = self._journal.totals.problems
+        key = f"link {subject}"
         if not problem:
             problems.pop(subject, None)
             self._runtime.problems.clear(key)
@@ -314,7 +323,8 @@ class _Link:
                 settings.their_voters = raw
 
     async def _find_routes(self, working: Callable[[], None]) -> None:
-        rules, runtime = self._rules, self._runtime
+        rules = self._rules
+        runtime = self._runtime
         held = carried(runtime.book.grants_of(runtime.identity.tag), self._invitation)
         for pattern in rules.routes:
             fix = (
@@ -334,7 +344,8 @@ class _Link:
                 or self._address(text).owner == runtime.name
             ):
                 continue
-            route, latest = Route(self._address(text), Schema.bytes(), secrecy), contract == "latest"
+            route = Route(self._address(text), Schema.bytes(), secrecy)
+            latest = contract == "latest"
             if is_mirror(text) and (state := await self._log.state(route)) is not None:
                 latest = state.retention.age_s is None
             self._exported.add(text)
@@ -344,7 +355,9 @@ class _Link:
         working()
 
     def _export(self, route: Route[Any], suffix: str, *, latest: bool) -> None:
-        journal, name, subject = self._journal, route.address + suffix, f"sending {route.text}{suffix}"
+        journal = self._journal
+        name = route.address + suffix
+        subject = f"sending {route.text}{suffix}"
         lane = journal.outgoing.get(name)
         if lane is None and len(journal.outgoing) >= LANES_MAX:
             self._note(subject, f"a link carries at most {LANES_MAX} routes")
@@ -356,17 +369,16 @@ class _Link:
             self.jobs.append(self._tasks.create_task(exporter.acknowledge()))
 
     def _import(self) -> None:
-        journal, theirs = self._journal, self._settings.theirs
+        journal = self._journal
+        theirs = self._settings.theirs
         for name, lane in journal.incoming.items():
             if name in self._importers:
                 if lane.done < lane.head.parcels or (lane.early.ranges and journal.unstored(lane)):
                     self._importers[name].wake.set()
             elif theirs is not None:
                 address = self._address(address_of(name))
-                mirror, fingerprint = (
-                    mirror_of(address, self._site),
-                    "" if is_mirror(name) else theirs.fingerprint,
-                )
+                mirror = mirror_of(address, self._site)
+                fingerprint = "" if is_mirror(name) else theirs.fingerprint
                 self._importers[name] = Importer(self._log, journal, lane, mirror, self._rules, fingerprint)
                 self._keep(f"storing {name.replace(address.text, address.short)}", self._importers[name].run)
 

@@ -26,7 +26,8 @@ async def serve(folder: Path, address: str, subjects: str, working: Callable[[],
     :raises ConfigError: if it ends, or nats-server is not installed
     """
     user = {"user": "link", "permissions": {"publish": [subjects], "subscribe": [subjects]}}
-    config, log = folder / "server.conf", folder / "server.log"
+    config = folder / "server.conf"
+    log = folder / "server.log"
     settings = {"listen": address, "no_auth_user": "link", "authorization": {"users": [user]}}
     write_private(
         config, json.dumps(settings | {"logfile_size_limit": 2**20, "logfile_max_num": 2}, indent=1).encode()

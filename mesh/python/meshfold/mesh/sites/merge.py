@@ -36,7 +36,8 @@ class _SiteValues(LatestRead):
     def __init__(self, parts: Parts, route: Route[Any], site: str | None, wake: Callable[[], None]) -> None:
         source = parts.durable.log if site is None else SiteSource(parts, route, site)
         super().__init__(parts.runtime, source, route, ReadOptions("latest", None, None, site))
-        self._wake, self._graph = wake, Graph()
+        self._wake = wake
+        self._graph = Graph()
         self._decoder = self._graph.links.inlet(route)
         self.written: dict[str | None, Written] = {}
         self.changed: set[str | None] = set()
@@ -56,7 +57,8 @@ class _SiteValues(LatestRead):
     async def _deliver(
         self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
     ) -> None:
-        values, reject = Values(Position()), self._runtime.refusals.reject
+        values = Values(Position())
+        reject = self._runtime.refusals.reject
         values.apply(batch)
         self._runtime.clock.witness(batch.hlc)
         for value in values:
@@ -70,7 +72,8 @@ class _SiteValues(LatestRead):
         self._wake()
 
     def _decode(self, value: StoredBatch) -> Event[Any] | None:
-        ids, payload = (value.producer, value.incarnation), value.upcast(self._runtime.refusals.reject)
+        ids = (value.producer, value.incarnation)
+        payload = value.upcast(self._runtime.refusals.reject)
         self._decoder.expect(*ids, value.first_seq - 1)
         try:
             taken = self._decoder.push(
@@ -107,7 +110,8 @@ class Merge(Bridge):
             for action in (Action.META_READ, Action.PAYLOAD_OPEN):
                 runtime.require(action, route if name is None else mirror_of(route.addr, name))
         super().__init__(into, runtime.loop)
-        self._input, self._wake = route, asyncio.Event()
+        self._input = route
+        self._wake = asyncio.Event()
         self._sites = [_SiteValues(parts, route, site, self._wake.set) for site in sites]
         #: for each key the ids of the events that its value comes from, and of those that lost
         self._published: dict[str | None, tuple[list[str], list[str]]] = {}
@@ -129,7 +133,8 @@ class Merge(Bridge):
                 self._fail(failures[0])
             elif all(one.state == "ready" for one in self._sites):
                 for one in self._sites:
-                    keys, one.changed = one.changed, set()
+                    keys = one.changed
+                    one.changed = set()
                     for key in keys:
                         await self._update(key)
                         await asyncio.sleep(0)
@@ -140,14 +145,16 @@ class Merge(Bridge):
             self._input.schema.merge, [one.written[key] for one in self._sites if key in one.written]
         )
         ids = [one.id for one in merged.parents], [one.id for one in merged.losers]
-        before, self._published[key] = self._published.get(key, ([], [])), ids
+        before = self._published.get(key, ([], []))
+        self._published[key] = ids
         for loser in set(ids[1]).difference(before[1]):
             await self._audit(loser, ids[0][0])
         if ids != before:
             await self._publish(key, merged)
 
     async def _audit(self, loser: str, winner: str) -> None:
-        audit, rule = self._runtime.audit, self._input.schema.merge or "owner"
+        audit = self._runtime.audit
+        rule = self._input.schema.merge or "owner"
         audit.note(self._runtime.name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
         self._conflicts += 1
         if not self._conflicts % (PENDING_EACH_MAX // 8):

@@ -47,8 +47,11 @@ class SiteQueries:
     def __init__(
         self, node: LinkNode, site: str, post: Callable[[Ask | Answer], bool], recipient: bytes
     ) -> None:
-        self._node, self._runtime = node, node.session.site_parts().runtime
-        self._site, self._post, self._recipient = site, post, recipient
+        self._node = node
+        self._runtime = node.session.site_parts().runtime
+        self._site = site
+        self._post = post
+        self._recipient = recipient
         self._open: list[Ask] = []
         self._answers: dict[bytes, asyncio.Future[bytes]] = {}
 
@@ -96,7 +99,8 @@ class SiteQueries:
     async def _answer(self, ask: Ask) -> bytes:
         if ask.command == "recipient":
             return self._recipient
-        runtime, depth = self._runtime, ask.depth - 1
+        runtime = self._runtime
+        depth = ask.depth - 1
         require_action(runtime.book, runtime.identity, Action.META_READ, "answer queries")
         if ask.command == "why":
             tree = await self._node.query(
@@ -120,13 +124,15 @@ class SiteQueries:
 
     def _renamed(self, row: dict[str, Any], field: str) -> dict[str, Any]:
         """Return a row with the names that its route and its node have in this mesh."""
-        route, node = mirror_of(Address.parse(row["route"]), self._site), row[field]
+        route = mirror_of(Address.parse(row["route"]), self._site)
+        node = row[field]
         # A node is shown at the site that its route is accepted from, whichever site the answer names.
         origin = "@" + route.addr.owner.removeprefix(LINK_PREFIX)
         return row | {"route": route.text, field: node.removesuffix(origin) + origin}
 
     def _may_read(self, sender: Identity, route: str) -> bool:
-        book, address = self._runtime.book, Address.parse(route)
+        book = self._runtime.book
+        address = Address.parse(route)
         # The other site speaks only for the sites whose routes are accepted from it.
         accepted = book.probe(self._runtime.identity.tag, Action.OWN, address).allowed
         return accepted and book.probe(sender.tag, Action.META_READ, address).allowed

@@ -40,7 +40,9 @@ class SiteSource:
     """
 
     def __init__(self, parts: Parts, route: Route[Any], site: str) -> None:
-        self.parts, self.log, self.route = parts, parts.durable.log, route
+        self.parts = parts
+        self.log = parts.durable.log
+        self.route = route
         self.name, pinned, fingerprint = site.partition("@")
         self.fingerprint = fingerprint if pinned else None
         self.mirror = mirror_of(route.addr, self.name)
@@ -48,7 +50,8 @@ class SiteSource:
 
     def restrict_queries(self) -> None:
         """From now on, whoever asks this node about the route needs the grant on its mirror, too."""
-        mirrors, address = self.parts.runtime.mirrors, self.route.address
+        mirrors = self.parts.runtime.mirrors
+        address = self.route.address
         mirrors[address] = tuple({*mirrors.get(address, ()), self.mirror.addr})
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
@@ -104,22 +107,22 @@ class _SiteFollower(Follower):
             return None
 
     def _unwrap(self, batch: StoredBatch) -> None:
-        source, mirrored = self._source, unwrap(batch)
+        source = self._source
+        mirrored = unwrap(batch)
         if mirrored.fingerprint and source.fingerprint not in (None, mirrored.fingerprint):
             raise WiringError(
                 f"{source.mirror.text} has events of the mesh {mirrored.fingerprint[:32]}, not {source.fingerprint}",
                 fix="compare the fingerprints that `meshfold link ls` shows at both sites; `meshfold route purge` removes the events",
                 item="site",
             )
-        voucher, anchor = self._vouchers.check(mirrored.voucher), self._parcels.position.anchor
+        voucher = self._vouchers.check(mirrored.voucher)
+        anchor = self._parcels.position.anchor
         if (source.fingerprint or mirrored.fingerprint) not in ("", voucher.fingerprint):
             raise FrameRejected("cluster", "the voucher is from another mesh")
         if voucher.address.text != source.route.address:
             raise FrameRejected("route", "the voucher is about another route")
-        entry, self._payloads = (
-            Delivery(anchor.seq, anchor.time_ns, "", b"", {}, 0),
-            batch.payload is not None,
-        )
+        entry = Delivery(anchor.seq, anchor.time_ns, "", b"", {}, 0)
+        self._payloads = batch.payload is not None
         self.loss_reason = "site_expired" if mirrored.after_gap else "link_loss"
         self._waiting.extend((entry, voucher, frame) for frame in mirrored.frames)
 
@@ -141,7 +144,9 @@ class _SiteFollower(Follower):
     def _decrypt(
         self, entry: Delivery, voucher: Voucher, keys: dict[str, bytes], frame: bytes
     ) -> StoredBatch | None:
-        header, route, payloads = Header.parse(frame), self._source.route, self._payloads
+        header = Header.parse(frame)
+        route = self._source.route
+        payloads = self._payloads
         if not is_for_reader(header, payloads=payloads):
             return None
         opened = self._runtime.opener.open_stored(

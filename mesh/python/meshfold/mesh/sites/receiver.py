@@ -62,12 +62,15 @@ class Receiver:
 
         :raises FrameRejected: with reason `limit` for impossible numbers
         """
-        journal, route, floor = self._journal, offer.route, offer.floor
+        journal = self._journal
+        route = offer.route
+        floor = offer.floor
         if max(floor.parcels, floor.events, floor.size_bytes) > SUM_MAX:
             raise FrameRejected("limit", "an offer with impossible numbers")
         if offer.serial <= self._serials.get(route, 0):
             return None
-        refused, lane = self._refuses(route), journal.incoming.get(route)
+        refused = self._refuses(route)
+        lane = journal.incoming.get(route)
         if lane is None and refused:
             return Receipt(offer.lane, offer.serial, Mark(), refused=refused)
         lane = lane or journal.add_lane(route, offer.lane, outgoing=False, latest=offer.latest)
@@ -78,8 +81,10 @@ class Receiver:
             self._jump(lane, offer, statement)
             journal.close_up(lane, wall_ms)
         if lane.id == offer.lane:
-            lane.theirs, lane.statement = offer.head, statement
-            lane.stated_ms, lane.stated_lag_ms = wall_ms, offer.lag_ms
+            lane.theirs = offer.head
+            lane.statement = statement
+            lane.stated_ms = wall_ms
+            lane.stated_lag_ms = offer.lag_ms
         if lane.refused:
             return Receipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         rules = self._rules
@@ -97,7 +102,8 @@ class Receiver:
 
     def take(self, data: Data, wall_ms: int) -> None:
         """Take a parcel. One that does not fit now is ignored: no receipt names it, so it comes again."""
-        journal, number = self._journal, data.number
+        journal = self._journal
+        number = data.number
         lane = next((one for one in journal.incoming.values() if one.id == data.lane), None)
         if lane is None or self._refuses(lane.route):
             return
@@ -120,7 +126,8 @@ class Receiver:
 
     def _complete(self, lane: Lane, parcel: Parcel) -> Parcel | None:
         """Return a parcel with its whole voucher, if that is known."""
-        known, short = self._vouchers.setdefault(lane.route, {}), short_voucher(parcel.voucher)
+        known = self._vouchers.setdefault(lane.route, {})
+        short = short_voucher(parcel.voucher)
         if len(parcel.voucher) == len(short):
             voucher = known.get(parcel.voucher)
             return None if voucher is None else Parcel(parcel.events, voucher, parcel.frames)

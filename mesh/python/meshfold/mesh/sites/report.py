@@ -38,10 +38,12 @@ def status(folder: LinkFolder) -> dict[str, Any]:
 
 def describe(site: str, settings: Settings, journal: Journal) -> dict[str, Any]:
     """Return the document of `status`, from an open journal."""
-    totals, now_ms = journal.totals, time.time_ns() // 1_000_000
+    totals = journal.totals
+    now_ms = time.time_ns() // 1_000_000
     routes = [_progress(site, journal, lane, now_ms) for lane in journal.lanes]
     budget = settings.rules.budget or totals.their_budget
-    limit_s, silent_s = SILENT_INTERVALS * settings.rules.interval_s, (now_ms - totals.heard_ms) / 1000
+    limit_s = SILENT_INTERVALS * settings.rules.interval_s
+    silent_s = (now_ms - totals.heard_ms) / 1000
     if not totals.heard_ms:
         state = "waiting"
     elif silent_s > limit_s:
@@ -79,9 +81,11 @@ def _missed(lane: Lane) -> int:
 
 def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> dict[str, Any]:
     if lane.outgoing:
-        goal, reached = lane.head, max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
+        goal = lane.head
+        reached = max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
     else:
-        goal, reached = lane.theirs, lane.head
+        goal = lane.theirs
+        reached = lane.head
     return _name(lane) | {
         "mirror": None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
         "delivered": max(0, reached.events + lane.early_events - _missed(lane)),
@@ -117,9 +121,11 @@ def _compare(settings: Settings, journal: Journal, lane: Lane) -> dict[str, Any]
     signed = _signed(settings, lane.statement)
     theirs = signed.head if signed is not None and signed.lane == lane.id else Mark()
     differs = theirs != lane.theirs or journal.contradicts(lane, theirs)
-    mark, events = lane.floor, list[dict[str, Any]]()
+    mark = lane.floor
+    events = list[dict[str, Any]]()
     for number in range(lane.floor.parcels + 1, lane.head.parcels + 1):
-        parcel, saved = journal.parcel(lane, number), journal.entry(lane, number)[0]
+        parcel = journal.parcel(lane, number)
+        saved = journal.entry(lane, number)[0]
         if mark.after(parcel) != saved:
             differs = True
             _list_events(events, parcel, "damaged")

@@ -80,27 +80,35 @@ class Sender:
         early = self._offered_ms is not None and mono_ms - self._offered_ms < interval_ms
         if early and self._unoffered_bytes < WINDOW_BYTES // 4:
             return None
-        self._serial, self._offered_ms, self._unoffered_bytes = self._serial + 1, mono_ms, 0
+        self._serial = self._serial + 1
+        self._offered_ms = mono_ms
+        self._unoffered_bytes = 0
         lag_ms = self._journal.lag_ms(lane, wall_ms)
         return Offer(lane.id, self._serial, lane.route, lane.latest, lane.floor, lane.head, lag_ms)
 
     def take(self, receipt: Receipt, statement: bytes, wall_ms: int) -> None:
         """Take the answer to an offer."""
-        lane, head = self.lane, receipt.head
+        lane = self.lane
+        head = receipt.head
         if not self._answered < receipt.serial <= self._serial:
             return
-        self._answered, lane.refused = receipt.serial, receipt.refused
+        self._answered = receipt.serial
+        lane.refused = receipt.refused
         highest = max([head.parcels, *(last for _, last in receipt.early)])
         if receipt.refused:
             self.pause()
         elif highest > lane.head.parcels or self._journal.contradicts(lane, head):
             self._reset()
         else:
-            lane.theirs, lane.missed, lane.early_events = head, receipt.missed, receipt.early_events
-            lane.statement, lane.stated_ms = statement, wall_ms
+            lane.theirs = head
+            lane.missed = receipt.missed
+            lane.early_events = receipt.early_events
+            lane.statement = statement
+            lane.stated_ms = wall_ms
             self.rank = receipt.rank if self._own_rank is None else self._own_rank
             self._journal.totals.their_budget = receipt.budget
-            self._open, self._receiver_full = True, receipt.full
+            self._open = True
+            self._receiver_full = receipt.full
             self._confirm(receipt)
 
     def _confirm(self, receipt: Receipt) -> None:
@@ -112,17 +120,24 @@ class Sender:
             number: one for number, one in self._flights.items() if not arrived.leading(number, number)
         }
         overdue = (number for number, one in flights.items() if one.serial + 2 <= receipt.serial)
-        self._flights, self._lost = flights, sorted(overdue, reverse=True)
+        self._flights = flights
+        self._lost = sorted(overdue, reverse=True)
 
     def pause(self) -> None:
         """Free the window, and send nothing before the next receipt."""
-        self._open, self._passed, self._flights, self._lost = False, Seen(), {}, []
+        self._open = False
+        self._passed = Seen()
+        self._flights = {}
+        self._lost = []
         self._vouchers.clear()
 
     def _reset(self) -> None:
         """Begin another chain with the parcels that are here: one of the journals was rolled back or damaged."""
         lane = self.lane
-        lane.id, lane.theirs, lane.statement, self._offered_ms = self._new_id(), Mark(), b"", None
+        lane.id = self._new_id()
+        lane.theirs = Mark()
+        lane.statement = b""
+        self._offered_ms = None
         self._journal.rechain(lane)
         self._journal.totals.resets += 1
         self.pause()
@@ -144,7 +159,8 @@ class Sender:
             return None
         if not lane.floor.parcels < number <= lane.head.parcels:
             return None
-        parcel, repair = self._journal.parcel(lane, number), bool(lane.sent.leading(number, number))
+        parcel = self._journal.parcel(lane, number)
+        repair = bool(lane.sent.leading(number, number))
         for numbers in (lane.sent, self._passed):
             numbers.add(number, number)
         if (short := short_voucher(parcel.voucher)) not in self._vouchers:
@@ -159,7 +175,8 @@ class Sender:
 
     def _newest(self) -> int | None:
         """Return the next parcel of the newest complete run that is not sent. A run that was begun is finished first."""
-        lane, passed = self.lane, self._passed
+        lane = self.lane
+        passed = self._passed
         if self._next_of_run() is None:
             top = lane.head.parcels - lane.open_run.parcels
             first, last = next(one for one in reversed(passed.ranges) if one[0] <= top)

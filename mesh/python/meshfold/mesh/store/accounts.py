@@ -62,7 +62,8 @@ class Accounts:
         ids = batch.producer, batch.incarnation
         account = self._accounts[ids] = self._accounts.pop(ids) if ids in self._accounts else Account()
         if batch.last_seq > account.highest_seq:
-            account.highest_seq, account.sender = batch.last_seq, batch.sender
+            account.highest_seq = batch.last_seq
+            account.sender = batch.sender
         if len(self._accounts) > INCARNATIONS_MAX:
             oldest = next(iter(self._accounts))
             del self._accounts[oldest]
@@ -73,7 +74,8 @@ class Accounts:
     def ended(self, producer: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation has ended. Unless it stopped cleanly, it may have lost events that were not on its disk yet."""
         if (account := self._accounts.get((producer, incarnation))) is not None:
-            account.unknown_tail, account.stopped_cleanly = 0 if clean else TAP_EVENTS_MAX, clean
+            account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
+            account.stopped_cleanly = clean
 
     def rows(self, reader: str, now_ns: int, lag: Lag) -> list[dict[str, Any]]:
         """Return the rows for the query `flow`. Before the first event there is one, without a producer.

@@ -212,7 +212,8 @@ class Committer:
                 self.error = None
                 self._runtime.problems.clear(PROBLEM)
             except MeshfoldError as error:
-                complete, self.error = False, error
+                complete = False
+                self.error = error
                 self.may_read.clear()
                 self._runtime.problems.report(PROBLEM, f"durable routes wait: {error}")
             if self._torn:

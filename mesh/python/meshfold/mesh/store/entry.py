@@ -136,7 +136,8 @@ def unpack(data: bytes) -> list[bytes]:
 
     :raises FrameRejected: with reason `short` if these are no frames
     """
-    reader, frames = Reader(data), list[bytes]()
+    reader = Reader(data)
+    frames = list[bytes]()
     while reader.at < len(data) or not frames:
         frames.append(reader.take(int.from_bytes(reader.take(4))))
         if len(frames[-1]) < HEADER_BYTES:
@@ -146,11 +147,13 @@ def unpack(data: bytes) -> list[bytes]:
 
 def fill_entries(frames: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Divide frames, in order, into as few entries as possible."""
-    entry, size = list[bytes](), 0
+    entry = list[bytes]()
+    size = 0
     for frame in frames:
         if entry and size + len(frame) + 4 > ENTRY_BYTES_MAX:
             yield entry
-            entry, size = [], 0
+            entry = []
+            size = 0
         entry.append(frame)
         size += len(frame) + 4
     if entry:

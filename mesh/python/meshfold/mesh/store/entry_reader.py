@@ -173,7 +173,8 @@ class EntryReader:
 
         :param frames_left: frames of the last message that the caller has not worked on yet. One message can cover minutes
         """
-        now_ms, last = self._runtime.clock.now_ms(), self._last
+        now_ms = self._runtime.clock.now_ms()
+        last = self._last
         queue = self._consumer.queue if self._consumer is not None else ()
         if last is not None and frames_left:
             written_ms = last.written_ms(-frames_left)
@@ -190,8 +191,10 @@ class EntryReader:
 
         :raises MeshfoldError: what `create` raises, unless a retry can help
         """
-        problems, subject = self._runtime.problems, f"consumer {id(self)}"
-        pause_s, began = RETRY_S, self._runtime.loop.time()
+        problems = self._runtime.problems
+        subject = f"consumer {id(self)}"
+        pause_s = RETRY_S
+        began = self._runtime.loop.time()
         try:
             while self._consumer is None:
                 next_at = self._runtime.loop.time() + pause_s
@@ -214,7 +217,9 @@ class EntryReader:
         subject = f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}"
         self._subscription = await runtime.transport.subscribe(subject, partial(self._on_message, consumer))
         self.following = await self._create(token, self._after)
-        self._consumer, self._silent, self.caught_up = consumer, 0, not self.following.backlog
+        self._consumer = consumer
+        self._silent = 0
+        self.caught_up = not self.following.backlog
 
     def _on_message(self, consumer: _Consumer, message: Message) -> None:
         consumer.receive(message)
@@ -240,18 +245,21 @@ class EntryReader:
         item = consumer.queue.popleft()
         if isinstance(item, Delivery):
             consumer.size_bytes -= len(item.data)
-            self._after, self.caught_up = item.anchor, not item.left
+            self._after = item.anchor
+            self.caught_up = not item.left
             self._last = item
             return item
         if item is None:
-            self.caught_up, self._last = not consumer.queue, None
+            self.caught_up = not consumer.queue
+            self._last = None
         else:
             await self._runtime.transport.publish(item, b"")
         return None
 
     async def _wait(self, consumer: _Consumer) -> None:
         if consumer.broken or consumer.outages != self._jetstream.outages:
-            self._consumer, self.caught_up = None, False
+            self._consumer = None
+            self.caught_up = False
             if not consumer.delivered:
                 await asyncio.sleep(RETRY_S)
             return
@@ -266,6 +274,8 @@ class EntryReader:
 
     async def close(self) -> None:
         """Stop the delivery. The server then removes the consumer. Idempotent."""
-        subscription, self._subscription, self._consumer = self._subscription, None, None
+        subscription = self._subscription
+        self._subscription = None
+        self._consumer = None
         if subscription is not None:
             await subscription.close()

@@ -112,8 +112,10 @@ def key_is_gone(runtime: Runtime, route: Route[Any], header: Header, attempts: i
 
     :raises GrantDenied: if it has ended, and this node was not given its key
     """
-    vector, tokens = unpack_vector(header.key_epochs), route.addr.tokens
-    epochs, name = runtime.keyring.epochs, runtime.identity.name
+    vector = unpack_vector(header.key_epochs)
+    tokens = route.addr.tokens
+    epochs = runtime.keyring.epochs
+    name = runtime.identity.name
     if any(one.shredded and (one.path, one.vector) == (tokens, vector) for one in epochs.raises):
         return True
     current = epochs.vector(tokens, runtime.clock.now_ms())
@@ -209,7 +211,8 @@ class Follower:
     async def poll(self) -> StoredBatch | None:
         """Work on the next frame, and return its batch if that is new. Raises as `next`."""
         if self._gap is not None:
-            gap, self._gap = self._gap, None
+            gap = self._gap
+            self._gap = None
             await self._proofs.report_gap(*gap)
         if self._work >= TURN_BYTES:
             self._work = 0
@@ -254,7 +257,8 @@ class Follower:
             self.position.anchor = entry.anchor
 
     async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> StoredBatch | None:
-        header, payloads = Header.parse(frame), self._actions[route.address] is not Action.META_READ
+        header = Header.parse(frame)
+        payloads = self._actions[route.address] is not Action.META_READ
         if not is_for_reader(header, payloads=payloads):
             return None
         sender = await self._proofs.writer(route.addr, header.sender_tag, entry)
@@ -267,7 +271,8 @@ class Follower:
         self, route: Route[Any], header: Header, frame: bytes, sender: Identity, payloads: bool
     ) -> Opened | None:
         """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will."""
-        runtime, attempts = self._runtime, 0
+        runtime = self._runtime
+        attempts = 0
         while True:
             try:
                 return runtime.opener.open_stored(route.addr, frame, sender, route.secrecy, payloads=payloads)
@@ -293,7 +298,8 @@ class Follower:
         return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
     def _reassemble(self, route: Route[Any], opened: Opened) -> Opened | None:
-        header, self._entries_since_chunk = opened.header, 0
+        header = opened.header
+        self._entries_since_chunk = 0
         # The metadata of a chunk ends with the hash of its batch.
         key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
         try:
@@ -308,10 +314,12 @@ class Follower:
 
     def _note(self, entry: Delivery, route: Route[Any], opened: Opened) -> StoredBatch | None:
         """Add a batch to the position, and return it unless it was there."""
-        header, sender = opened.header, opened.header.sender_tag
+        header = opened.header
+        sender = opened.header.sender_tag
         (token, origin), meta = Envelope.unwrap(opened.meta)
         ids = (sender, header.incarnation) if origin is None else (origin.producer, origin.incarnation)
-        first, last = header.first_seq, header.first_seq + header.n_events - 1
+        first = header.first_seq
+        last = header.first_seq + header.n_events - 1
         fields = (
             entry.seq,
             route,
@@ -330,7 +338,9 @@ class Follower:
             times = self.position.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
         seen = self.position.touch(route.addr.tag + b"".join(ids))
-        known, highest, previous_seq = seen.leading(first, last), seen.last, seen.entry_seq
+        known = seen.leading(first, last)
+        highest = seen.last
+        previous_seq = seen.entry_seq
         self.duplicates += known
         if known == header.n_events:
             return None

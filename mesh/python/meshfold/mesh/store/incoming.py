@@ -108,10 +108,12 @@ class DurableRead(Bridge):
         :raises SchemaMismatch: if it has a schema that the route neither has nor converts
         :raises TaintExceeded: if the route does not allow its taints
         """
-        graph, ids = self._runtime.graph, (batch.producer, batch.incarnation)
+        graph = self._runtime.graph
+        ids = (batch.producer, batch.incarnation)
         if ids == (graph.producer, graph.incarnation):
             return
-        account, before_seq = self._accounts.of(batch), batch.first_seq + skip - 1
+        account = self._accounts.of(batch)
+        before_seq = batch.first_seq + skip - 1
         if account.last_seq != before_seq:
             # The position decides what is new, not the inlet.
             forget_producer(graph, self.route, *ids)
@@ -141,7 +143,8 @@ class DurableRead(Bridge):
             self._credit.clear()
             async with self._downstream.delivering(keep=keep):
                 self._inlet.go_on()
-        account.delivered, account.pending = account.delivered + count, 0
+        account.delivered = account.delivered + count
+        account.pending = 0
         self.rate.note(self._runtime.clock.mono_ns(), count, None)
 
     def _position(self, follower: Follower) -> Position:
@@ -175,7 +178,8 @@ class DurableRead(Bridge):
         """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are `held` for credit; and
         whether the reader has `caught_up`.
         """
-        follower, held = self._follower, self._inlet.held
+        follower = self._follower
+        held = self._inlet.held
         return {
             "frames": self._frames,
             "delivered": self._delivered - held,

@@ -122,7 +122,9 @@ class JetStream:
         self, send: Callable[[str], Awaitable[object]], subject: str, timeout_s: float
     ) -> dict[str, Any]:
         """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`."""
-        transport, loop, message = self._runtime.transport, self._runtime.loop, None
+        transport = self._runtime.transport
+        loop = self._runtime.loop
+        message = None
         # Without a connection the client would keep the message, and send it to a server that may have lost earlier ones.
         if transport.connected:
             if not self._subscribed:
@@ -157,7 +159,8 @@ class JetStream:
 
         It has no `Nats-Msg-Id`: those count for the whole stream, so another writer could suppress it.
         """
-        runtime, digest = self._runtime, hashlib.sha256(data).digest()
+        runtime = self._runtime
+        digest = hashlib.sha256(data).digest()
         # The times of start records rise even if the clock is set back.
         run = runtime.start_record.hlc if runtime.start_record is not None else runtime.started_ms << 16
         label = Label(runtime.identity.tag, run, next(self._labels), events, digest)

@@ -92,7 +92,8 @@ class LocalStore:
 
     def _on_written(self) -> None:
         """End a write in the background, and let the calls after it run."""
-        ((done, _), *later), self._held = self._held, []
+        ((done, _), *later) = self._held
+        self._held = []
         if code := self._writer.result():
             self._calls.put((done, lambda _: _check(code)))
         else:
@@ -116,7 +117,8 @@ class LocalStore:
         """Run the calls up to the one that closes the file."""
         while True:
             done, work = self._calls.get()
-            result, failure = None, None
+            result = None
+            failure = None
             try:
                 if work is None:
                     self._finish()
@@ -143,7 +145,8 @@ class LocalStore:
             raise self._typed(error) from None
 
     def _typed(self, error: Exception) -> StoreDamaged | StoreUnavailable:
-        code, path = getattr(error, "sqlite_errorcode", 0) & 0xFF, str(self._path)
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        path = str(self._path)
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             fix = "restore it, or remove it and lose the events and positions in it"
             return StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=path, offset=0)
@@ -156,7 +159,8 @@ class LocalStore:
         )
 
     def _disconnect(self) -> None:
-        db, self._db = self._db, None
+        db = self._db
+        self._db = None
         if db is not None:
             db.close()
         self._log.close()
@@ -219,7 +223,9 @@ class LocalStore:
             (found,) = db.execute(query, (route, after)).fetchall()
             last, events, size = (value or 0 for value in found)
             for row in self._logged(route, max(after, last)):
-                last, events, size = row.number, events + row.events, size + len(row.frames)
+                last = row.number
+                events = events + row.events
+                size = size + len(row.frames)
             return Totals(last, events, size)
 
         return await self._call(work)
@@ -228,7 +234,8 @@ class LocalStore:
         """Return the rows after a number, in order, until they have this size."""
 
         def work(db: sqlite3.Connection) -> list[Row]:
-            rows, left = list[Row](), size_bytes
+            rows = list[Row]()
+            left = size_bytes
             cursor = db.execute(
                 "SELECT * FROM outbox WHERE route = ? AND number > ? ORDER BY number", (route, after)
             )

@@ -168,7 +168,9 @@ class DurableLog:
             "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
             "secrecy": "none" if route.secrecy == "none" else "sealed",
         }
-        sealer, address, payload = self._runtime.sealer, stored_address(address or route.addr), batch.payload
+        sealer = self._runtime.sealer
+        address = stored_address(address or route.addr)
+        payload = batch.payload
         if len(fields["meta"]) + len(payload) <= INLINE_BYTES_MAX:
             return [sealer.events(address, payload=payload, **fields).whole()]
         frames = sealer.chunks(address, payload=payload, **fields)
@@ -184,7 +186,8 @@ class DurableLog:
         :raises GrantDenied: if this node needs REPLAY_READ for the key
         :raises FrameRejected: if it is not valid
         """
-        runtime, attempts = self._runtime, 0
+        runtime = self._runtime
+        attempts = 0
         while True:
             try:
                 return runtime.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
@@ -206,7 +209,8 @@ class DurableLog:
         runtime = self._runtime
         runtime.require(Action.OWN, route)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
-        subject, began = subject or runtime.subjects.route("s", route.addr), runtime.loop.time()
+        subject = subject or runtime.subjects.route("s", route.addr)
+        began = runtime.loop.time()
         try:
             stored = await self.jetstream.store(subject, data, events, declared, timeout_s)
         except TransportTimeout:

@@ -61,7 +61,9 @@ class OperatorStates:
         try:
             version, own, networks = msgspec.msgpack.decode(data, type=form)
         except msgspec.MsgspecError:
-            version, own, networks = 0, {}, {}
+            version = 0
+            own = {}
+            networks = {}
         if version != _VERSION:
             raise StoreDamaged(
                 "the saved states of the operators cannot be read", path="durable.db", offset=0
@@ -78,7 +80,8 @@ class OperatorStates:
         for data in kept.pop(f"{network}/", ()):
             note.load(data)
         missing = load_operators(self._graph, kept)
-        self._networks[network], self._notes[network] = None, note
+        self._networks[network] = None
+        self._notes[network] = note
         return missing
 
     def detach(self, network: str) -> None:

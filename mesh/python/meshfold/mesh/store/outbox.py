@@ -71,11 +71,9 @@ class Outbox:
         """Continue where the last run stopped."""
         self._saved = await self._store.note(f"outbox/{self._route}") or msgspec.msgpack.encode(_Progress())
         progress = msgspec.msgpack.decode(self._saved, type=_Progress)
-        self.declared, self.confirmed, self.receipts = (
-            progress.declared,
-            progress.confirmed,
-            deque(progress.receipts),
-        )
+        self.declared = progress.declared
+        self.confirmed = progress.confirmed
+        self.receipts = deque(progress.receipts)
         last, self.events, self.size_bytes = await self._store.totals(self._route)
         self.last = self.written = max(last, self.sent)
         self.is_open = True
@@ -157,7 +155,8 @@ class Outbox:
             if self._is_recent(after + 1)
             else await self._store.rows(self._route, after, ENTRY_BYTES_MAX)
         )
-        rows, size = list[Row](), 0
+        rows = list[Row]()
+        size = 0
         for row in source:
             if row.number > after:
                 size += len(row.frames)

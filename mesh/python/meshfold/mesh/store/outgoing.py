@@ -78,7 +78,9 @@ class DurableShare(Bridge):
         self.options = options
         self.in_cut = options.contract == "effectively_once"
         self.writer = RouteWriter(runtime, log, committer, route, options, route.address, in_cut=self.in_cut)
-        self.staged, self.outbox, self._sender = self.writer.staged, self.writer.outbox, self.writer.sender
+        self.staged = self.writer.staged
+        self.outbox = self.writer.outbox
+        self._sender = self.writer.sender
         self._envelope = Envelope(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
         self._published = runtime.graph.flow.published
@@ -183,7 +185,8 @@ class DurableShare(Bridge):
                 return False
             if (batch := self._tap.drain(min(left, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)) is None:
                 break
-            left, self._sealed_seq = left - batch.count, batch.last_seq
+            left = left - batch.count
+            self._sealed_seq = batch.last_seq
             try:
                 frames = self._log.seal(self.route, batch, stamp, self._envelope)
                 self.staged.append(self.outbox.add(frames, batch.count, stamp >> 16))
@@ -250,7 +253,8 @@ class DurableShare(Bridge):
 
     def _has_reached(self, waiter: _Waiter) -> bool:
         """Raises as `reached`."""
-        outbox, sending = self.outbox, waiter.level != "queued"
+        outbox = self.outbox
+        sending = waiter.level != "queued"
         if waiter.row is None:
             self._report_lost()
             if self._sealed_seq >= waiter.seq and outbox.is_open:
@@ -270,7 +274,8 @@ class DurableShare(Bridge):
             self._timer = self._loop.call_at(deadline, self._time_out)
 
     def _time_out(self) -> None:
-        self._timer, now = None, self._loop.time()
+        self._timer = None
+        now = self._loop.time()
         for one in self._waiters:
             if one.deadline <= now and not self._answer(one):
                 one.done.set_exception(self._late(one.level, one.timeout_s))
@@ -333,7 +338,8 @@ class DurableShare(Bridge):
                 with contextlib.suppress(MeshfoldError):
                     await self._reached(level, CLOSE_S)
             await self._stop_jobs()
-            last, self._state = self._tap.counters(), "closed"
+            last = self._tap.counters()
+            self._state = "closed"
             lost = last.pending + sum(row.events for row in self.staged)
             self._committer.remove_output(self, complete=not lost)
             self._tap.close()

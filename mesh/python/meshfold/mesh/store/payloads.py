@@ -60,7 +60,8 @@ class StoredPayloads:
 
     async def store(self, event: Event[Any], options: ShareOptions, timeout_s: float) -> None:
         """Store a payload of this node. See `Node.store_payload`."""
-        route, reference = event.route, event.payload_reference or ""
+        route = event.route
+        reference = event.payload_reference or ""
         fetch = self._source(event)
         index = ChunkIndex.parse(await asyncio.to_thread(fetch, INDEX), route.text)
         if index.size > (limit := options.retention.size_bytes // 2):
@@ -81,7 +82,8 @@ class StoredPayloads:
                 await self._store(route, name, part, declared, timeout_s)
 
     def _source(self, event: Event[Any]) -> Fetch:
-        graph, reference = self._runtime.graph, event.payload_reference
+        graph = self._runtime.graph
+        reference = event.payload_reference
         # The hash in the event proves the chunks, even after their owner was revoked.
         if event.producer != graph.producer or reference is None or not Reference.parse(reference).root:
             raise WiringError(
@@ -94,8 +96,10 @@ class StoredPayloads:
     async def _store(
         self, route: Route[Any], name: bytes, part: ChunkPart, declared: Declared, timeout_s: float
     ) -> None:
-        log, subject = self._log, self._runtime.subjects.chunk(name, route.addr)
-        batch, why = Sections(1, 1, name + bytes([part.more]), part.data), "its key is missing"
+        log = self._log
+        subject = self._runtime.subjects.chunk(name, route.addr)
+        batch = Sections(1, 1, name + bytes([part.more]), part.data)
+        why = "its key is missing"
         try:
             async with asyncio.timeout(timeout_s):
                 stamp = await log.wait_for_stamp(route)
@@ -117,7 +121,8 @@ class StoredPayloads:
         :raises PayloadGone: if its key was shredded
         :raises MeshfoldError: as `VoterClient.ask` and `JetStream.request`
         """
-        name, after = chunk_id(event.producer, query), 0
+        name = chunk_id(event.producer, query)
+        after = 0
         for _ in range(FOREIGN_MAX):
             if (found := await self._message(event.producer, query, after, timeout_s)) is None:
                 return None

@@ -45,7 +45,8 @@ class Seen(msgspec.Struct, array_like=True):
             if high + 1 < first or last + 1 < low:
                 apart.append((low, high))
             else:
-                first, last = min(first, low), max(last, high)
+                first = min(first, low)
+                last = max(last, high)
         ranges = self.ranges = sorted([*apart, (first, last)])
         if len(ranges) > GAPS_MAX + 1:
             ranges[:2] = [(ranges[0][0], ranges[1][1])]

@@ -105,7 +105,8 @@ class Proofs:
     async def _checkpoint(
         self, address: Address, tag: bytes, entry: Delivery, *, unless_owner: bool
     ) -> StoreCheckpoint | None:
-        digest, known = hashlib.sha256(entry.data).digest(), self._checkpoints.get((address.text, tag))
+        digest = hashlib.sha256(entry.data).digest()
+        known = self._checkpoints.get((address.text, tag))
         if known is not None and digest in known.digests and tag in self._writers:
             return known
         while (proof := await self._try_search(address, tag, entry.seq)).result == "pending":

@@ -82,7 +82,8 @@ class DurableRoutes:
             )
         policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
         # Readers of an earlier bridge do not ask again.
-        is_first, beside = route.address not in self._bridges.outgoing, live(LIVE_FLOW)
+        is_first = route.address not in self._bridges.outgoing
+        beside = live(LIVE_FLOW)
         beside.on_demand = is_first
         bridge = DurableShare(self._runtime, self.log, self.committer, route, options, policy, beside)
         self._shares[route.address] = bridge
@@ -95,7 +96,8 @@ class DurableRoutes:
         """
         runtime = self._runtime
         key = options.key_of(route.address)
-        known, live = self._reads.get(key), self._bridges.incoming.get(key)
+        known = self._reads.get(key)
+        live = self._bridges.incoming.get(key)
         if known is not None and known.state != "closed":
             if known.options != options:
                 raise _in_use(route, "read")
@@ -164,7 +166,8 @@ class DurableRoutes:
     async def _acknowledge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         query = from_document(args, Acknowledge)
         # A reader of metadata does not have the events, and only a link knows what another site has.
-        book, address = self._runtime.book, Address.parse(query.route)
+        book = self._runtime.book
+        address = Address.parse(query.route)
         allowed = carries(book.grants_of(sender.tag), address.text) or (
             query.level == "stored" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )

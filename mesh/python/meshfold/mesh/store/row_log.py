@@ -54,7 +54,8 @@ class RowLog:
         """
         self.path.touch(mode=0o600)
         sync_path(self.path.parent)
-        data, self.rows = self.path.read_bytes(), []
+        data = self.path.read_bytes()
+        self.rows = []
         for at in range(0, len(data) - _HEAD.size, BLOCK_BYTES):
             found, size, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + size]
@@ -63,7 +64,9 @@ class RowLog:
 
     def restart(self, salt: bytes) -> None:
         """Begin again, after the database has committed the rows and a new salt."""
-        self._salt, self._end, self.rows = salt, 0, []
+        self._salt = salt
+        self._end = 0
+        self.rows = []
 
     @property
     def is_fresh(self) -> bool:
@@ -72,7 +75,8 @@ class RowLog:
 
     def record(self, rows: Sequence[Row]) -> tuple[bytes, int] | None:
         """Add rows. Return their record and its offset in the file, or None if the database has to take them instead."""
-        size, offset = sum(len(row.frames) for row in rows), self._end
+        size = sum(len(row.frames) for row in rows)
+        offset = self._end
         if self._salt is None or offset >= FILE_BYTES or size > FRAMES_BYTES_MAX:
             return None
         body = msgspec.msgpack.encode(rows)
@@ -84,4 +88,5 @@ class RowLog:
 
     def close(self) -> None:
         """Forget the rows, and take no more. Idempotent."""
-        self._salt, self.rows = None, []
+        self._salt = None
+        self.rows = []

@@ -88,7 +88,8 @@ class Sender:
             await outbox.until(lambda: self._must_verify() or outbox.sent < outbox.sendable)
             try:
                 await (self._verify() if self._must_verify() else self._send())
-                self.error, self.started = None, True
+                self.error = None
+                self.started = True
             except MeshfoldError as error:
                 new_stream = isinstance(error, StoreDamaged) and error.fields.get("path") == "jetstream"
                 self._damaged |= new_stream
@@ -110,7 +111,8 @@ class Sender:
         return max(VERIFY_S_MIN, since + VERIFY_S - asyncio.get_running_loop().time())
 
     async def _verify(self) -> None:
-        outbox, outages = self._outbox, self._log.jetstream.outages
+        outbox = self._outbox
+        outages = self._log.jetstream.outages
         # A restarted server may have lost entries that the voters have not counted yet.
         self._unconfirmed |= self._verified is not None and self._answered
         needs_voters = outbox.declared is None or self._damaged
@@ -130,13 +132,15 @@ class Sender:
         if self._unconfirmed:
             outbox.receipts.clear()
         outbox.declared = declared or outbox.declared
-        self._verified, self._answered = outages, declared is not None
+        self._verified = outages
+        self._answered = declared is not None
         self._unconfirmed = self._damaged = False
 
     async def _send(self) -> None:
         outbox = self._outbox
         assert outbox.declared is not None
-        sent, last = outbox.sent, outbox.sendable
+        sent = outbox.sent
+        last = outbox.sendable
         rows = await outbox.read(sent, last)
         if not rows:
             # An earlier run sent them, and ended before they were on the disk.
@@ -152,9 +156,11 @@ class Sender:
 
     async def _refill(self, declared: Declared) -> None:
         """Store the confirmed rows that the stream does not have. They then need a checkpoint again."""
-        outbox, after = self._outbox, 0
+        outbox = self._outbox
+        after = 0
         await outbox.until(lambda: outbox.written >= outbox.confirmed)
-        missing, first = await self._missing(), None
+        missing = await self._missing()
+        first = None
         receipts: list[Receipt] = []
         while missing and (rows := await outbox.read(after, outbox.confirmed)):
             lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
@@ -166,14 +172,19 @@ class Sender:
         if first is not None:
             outbox.receipts.clear()
             outbox.receipts.extend((*receipts[:-1], receipts[-1]._replace(number=outbox.confirmed)))
-            outbox.confirmed, self._unconfirmed = first - 1, False
+            outbox.confirmed = first - 1
+            self._unconfirmed = False
 
     async def _missing(self) -> set[int]:
         """Return the hashes of the confirmed frames that are not in the stream."""
-        outbox, missing, after, oldest_ms = self._outbox, set[int](), 0, 0
+        outbox = self._outbox
+        missing = set[int]()
+        after = 0
+        oldest_ms = 0
         while rows := await outbox.read(after, outbox.confirmed):
             missing.update(hash(frame) for row in rows for frame in unpack(row.frames))
-            after, oldest_ms = rows[-1].number, oldest_ms or rows[0].at_ms
+            after = rows[-1].number
+            oldest_ms = oldest_ms or rows[0].at_ms
         reader = self._log.entries(
             [self._route], Position(since_ns=max(0, oldest_ms - CLOCK_SLACK_MS) * 10**6)
         )
@@ -188,7 +199,8 @@ class Sender:
 
     async def confirm(self) -> None:
         """Look for checkpoints of the rows that were sent, and for a new generation. Raises as `VoterClient.ask`."""
-        outbox, receipts = self._outbox, self._outbox.receipts
+        outbox = self._outbox
+        receipts = self._outbox.receipts
         if outbox.declared is None or self._must_verify():
             outbox.notify()
             return

@@ -95,7 +95,8 @@ class Snapshots:
         :raises TooLarge: if the values need more than an eighth of the route's size
         :raises MeshfoldError: as `Follower.next` and `DurableLog.trim`
         """
-        runtime, outbox = self._runtime, self._outbox
+        runtime = self._runtime
+        outbox = self._outbox
         epochs = runtime.keyring.epochs.vector(self._route.addr.tokens, runtime.clock.now_ms())
         grown = outbox.size_bytes - self._size_bytes >= max(self._size_bytes, GROWTH_BYTES_MIN)
         if epochs == self._epochs and not grown:
@@ -103,7 +104,8 @@ class Snapshots:
         if self._token and not self._epochs:
             await self._queue([FENCE], self._token)
         # The snapshot has the rows up to here, because they are in the store when it is read.
-        replaced, declared = await self._confirmed(), outbox.declared
+        replaced = await self._confirmed()
+        declared = outbox.declared
         assert declared is not None
         async with self._log.follow([self._route]) as follower:
             values = await load_values(runtime, self._log, follower)
@@ -130,10 +132,8 @@ class Snapshots:
         sealed = [
             self._log.seal(self._route, part, stamp, Envelope(token), SNAPSHOT_SCHEMA) for part in parts
         ]
-        size_bytes, limit = (
-            sum(len(frame) + 4 for frames in sealed for frame in frames),
-            self._outbox.limit_bytes // 2,
-        )
+        size_bytes = sum(len(frame) + 4 for frames in sealed for frame in frames)
+        limit = self._outbox.limit_bytes // 2
         if size_bytes > limit:
             raise TooLarge(
                 f"the values of {self._route.text} have {size_bytes} bytes",

@@ -117,7 +117,10 @@ class Values:
         self._run_rows.update(rows)
 
     def _end_run(self) -> None:
-        batch, rows, self._run, self._run_rows = self._run, self._run_rows, None, {}
+        batch = self._run
+        rows = self._run_rows
+        self._run = None
+        self._run_rows = {}
         if batch is None:
             return
         ids = batch.producer, batch.incarnation
@@ -160,12 +163,15 @@ class Values:
     def snapshot(self) -> list[Sections]:
         """Return the table as the parts of a snapshot."""
         self._end_run()
-        groups, size, name = [list[tuple[_Row, bytes]]()], 0, os.urandom(8)
+        groups = [list[tuple[_Row, bytes]]()]
+        size = 0
+        name = os.urandom(8)
         for key, known in self._keys.items():
             for one in known[-1:]:
                 more = ROW_BYTES + len(key or "") + len(one.meta) + len(one.payload or b"")
                 if size and size + more > PART_BYTES:
-                    groups, size = [*groups, []], 0
+                    groups = [*groups, []]
+                    size = 0
                 row = _Row(
                     key, one.producer, one.incarnation, one.first_seq, one.schema_id, one.meta, one.hlc
                 )

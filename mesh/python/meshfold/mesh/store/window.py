@@ -50,13 +50,18 @@ class ReaderWindow:
         reader: str,
         capacity: int,
     ) -> None:
-        self._runtime, self._requester, self._share = runtime, requester, share
-        self._find, self._reader, self._capacity = find, reader, capacity
+        self._runtime = runtime
+        self._requester = requester
+        self._share = share
+        self._find = find
+        self._reader = reader
+        self._capacity = capacity
         self._problem = f"window {share.route.address} {reader}"
         self._job: asyncio.Task[None] | None = None
         self._frozen = False
         self._waits = 0
-        graph, flow = runtime.graph, FlowPolicy("propagate", overflow="block")
+        graph = runtime.graph
+        flow = FlowPolicy("propagate", overflow="block")
         # The tap only holds the credit. It has the events after the number `_taken`.
         self._tap, self._taken = between_turns(
             graph,
@@ -68,7 +73,8 @@ class ReaderWindow:
         self._tap.tell_credit(self._credit)
 
     def _credit(self) -> list[RemoteReader]:
-        most, used = self._capacity, self._tap.pending
+        most = self._capacity
+        used = self._tap.pending
         return [
             RemoteReader(self._reader, most, self._taken + most, used, max(most - used, 0), None, self._waits)
         ]
@@ -84,7 +90,8 @@ class ReaderWindow:
 
     async def _run(self) -> None:
         """Return credit, until the reader has everything."""
-        now, pause = self._runtime.loop.time, BUSY_S
+        now = self._runtime.loop.time
+        pause = BUSY_S
         asked = moved = now()
         while True:
             await asyncio.sleep(pause)
@@ -93,14 +100,18 @@ class ReaderWindow:
             pause = min(2 * pause, LOOK_S)
             urgent = 2 * self._tap.pending >= self._capacity and asked - moved < QUIET_S
             if urgent or now() - asked >= QUIET_S:
-                seq, asked = await self._position(probe=now() - moved >= PROBE_S), now()
+                seq = await self._position(probe=now() - moved >= PROBE_S)
+                asked = now()
                 if seq > self._taken:
                     self._release(seq)
-                    moved, pause = asked, BUSY_S
+                    moved = asked
+                    pause = BUSY_S
 
     async def _position(self, *, probe: bool) -> int:
         """Return the last event that no longer needs credit."""
-        runtime, route, answer = self._runtime, self._share.route, None
+        runtime = self._runtime
+        route = self._share.route
+        answer = None
         identity = runtime.directory.by_name(self._reader, runtime.book.policy.revoked)
         query = {"route": route.address, "incarnation": runtime.graph.incarnation.hex()}
         try:

@@ -116,7 +116,8 @@ class RouteWriter:
         await first_of(self.sender.run(), self._maintain(each_round))
 
     async def _maintain(self, each_round: Callable[[], Awaitable[object]] | None) -> None:
-        runtime, outbox = self._runtime, self.outbox
+        runtime = self._runtime
+        outbox = self.outbox
         grants = set(runtime.grants)
         while True:
             with contextlib.suppress(TimeoutError):

@@ -84,7 +84,8 @@ class BrokerHops:
     def headers(self, batch: Batch) -> dict[str, str] | None:
         """Return the headers for the frame of a batch with sampled events, or None if it is not to be reported."""
         if (second := int(time.monotonic())) != self._second:
-            self._second, self._events_left = second, EVENTS_PER_S
+            self._second = second
+            self._events_left = EVENTS_PER_S
         if not self._inbox or not (sends := self._tracing.bridging(batch, self._events_left)):
             return None
         self._events_left -= len(sends)

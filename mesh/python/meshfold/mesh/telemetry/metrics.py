@@ -135,7 +135,8 @@ def _node_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
 
 
 def _route_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    bridges, queues = _Table(("node", "route", "dir"), []), _Table(("node", "route", "kind"), [])
+    bridges = _Table(("node", "route", "dir"), [])
+    queues = _Table(("node", "route", "kind"), [])
     for node in nodes:
         names = _named(node["bridges"] + node["queues"], "route")
         bridges.rows.extend(((node["node"], names[row["route"]], row["dir"]), row) for row in node["bridges"])
@@ -216,14 +217,14 @@ def _latencies(rows: list[tuple[tuple[str, ...], dict[str, Any]]]) -> Metric:
 
 
 def _mesh_metrics(nodes: list[dict[str, Any]]) -> Iterator[Metric]:
-    counts, members, groups = (
-        _Table(("node",), []),
-        _Table(("node", "member"), []),
-        _Table(("node", "group"), []),
-    )
+    counts = _Table(("node",), [])
+    members = _Table(("node", "member"), [])
+    groups = _Table(("node", "group"), [])
     for node in nodes:
-        name, heard = node["node"], node["members"]
-        alive, names = sum(one["alive"] for one in heard), _named(heard, "name")
+        name = node["node"]
+        heard = node["members"]
+        alive = sum(one["alive"] for one in heard)
+        names = _named(heard, "name")
         counts.rows.append(((name,), {"members": {"alive": alive, "silent": len(heard) - alive}}))
         members.rows.extend(((name, one["name"]), one) for one in heard if names[one["name"]] != OTHER)
         for one in node["groups"]:

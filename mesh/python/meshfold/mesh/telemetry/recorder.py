@@ -107,7 +107,8 @@ class Recorder:
         if self._thread is None:
             yield
             return
-        tracing, settings = Tracing(graph), self.settings
+        tracing = Tracing(graph)
+        settings = self.settings
         tracing.start(0.0, 0, settings.spans_per_s)
         with self._lock:
             self._others.append(tracing)
@@ -179,7 +180,8 @@ class Recorder:
         now = self._now_ns()
         second, count = self._denial_second
         if now // 1_000_000_000 != second:
-            second, count = now // 1_000_000_000, 0
+            second = now // 1_000_000_000
+            count = 0
         self._denial_second = second, count + 1
         if count >= DENIALS_PER_S:
             self._added_dropped += 1
@@ -239,7 +241,8 @@ class Recorder:
 
     def close(self) -> None:
         """Stop recording and export the remaining spans. Blocks for at most `FLUSH_S` plus `GIVE_UP_S`. Idempotent."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is None:
             return
         self._tracing.stop()

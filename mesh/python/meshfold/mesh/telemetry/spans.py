@@ -65,7 +65,8 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
         "meshfold.route": record.route,
         "meshfold.taints": tuple(record.taints),
     }
-    kind, name = "INTERNAL", f"{_operator(record)} {record.route}"
+    kind = "INTERNAL"
+    name = f"{_operator(record)} {record.route}"
     if record.kind in ("denied", "rejected"):
         return _refusal(record)
     if record.kind == "broker":

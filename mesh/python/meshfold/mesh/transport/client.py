@@ -182,7 +182,9 @@ class HardenedClient(Client):
     def _write_pending(self) -> None:
         # A signal handler that publishes can add a command meanwhile.
         while self._pending and self._wire is not None:
-            pending, self._pending, self._pending_data_size = self._pending, [], 0
+            pending = self._pending
+            self._pending = []
+            self._pending_data_size = 0
             if not self._wire.is_closing():
                 self._wire.write(b"".join(pending))
                 self._behind = self._wire.get_write_buffer_size() > 0
@@ -252,7 +254,8 @@ class HardenedClient(Client):
     async def hang_up(self) -> None:
         """Close at once, including the socket of a failed first connect, which `close` leaves open."""
         # `close` would wait until the server has accepted the pending bytes, and it may be silent.
-        self._pending, self._pending_data_size = [], 0
+        self._pending = []
+        self._pending_data_size = 0
         self._abort()
         await self.close()
         # asyncio closes the socket in the next iteration of the loop.

@@ -26,7 +26,9 @@ async def connect_within(transport: NatsTransport, name: str, wait_s: float) -> 
     :raises TransportClosed: if the server could not be reached in time, or refuses the login
     """
     loop = asyncio.get_running_loop()
-    end, pause_s, logged = loop.time() + wait_s, PAUSE_S_MIN, False
+    end = loop.time() + wait_s
+    pause_s = PAUSE_S_MIN
+    logged = False
     while True:
         try:
             await transport.connect()

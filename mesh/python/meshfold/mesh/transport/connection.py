@@ -283,7 +283,8 @@ class Connection:
 
     async def reaches(self, other: Connection, timeout_s: float) -> bool:
         """Whether a message of this connection arrives on the other one in time. Both need the same inbox prefix."""
-        subject, arrived = f"{self._inbox}.{os.urandom(8).hex()}.probe", asyncio.Event()
+        subject = f"{self._inbox}.{os.urandom(8).hex()}.probe"
+        arrived = asyncio.Event()
         interest = Interest(other.client, other.client.listen(subject, lambda _: arrived.set()))
         try:
             # Repeated, because the subscription needs a moment to reach this server.

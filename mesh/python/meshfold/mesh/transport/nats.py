@@ -60,7 +60,8 @@ def check_url(url: str) -> str:
         parts = urlsplit(url)
         port = parts.port
     except ValueError:
-        parts, port = urlsplit(""), None
+        parts = urlsplit("")
+        port = None
     if "@" in url:
         # The message does not repeat the URL, because it may have a password.
         raise ConfigError(
@@ -256,7 +257,8 @@ class NatsTransport:
 
     async def _supervise(self) -> None:
         loop = asyncio.get_running_loop()
-        pause_s, made_at = RETRY_S_MIN, loop.time()
+        pause_s = RETRY_S_MIN
+        made_at = loop.time()
         while not self._closed:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._wanted.wait(), self._renewal_in_s())
@@ -363,7 +365,9 @@ class NatsTransport:
                 self._moved(one, inner)
         finally:
             self._gate.set()
-            gated, self._gated, self._gated_bytes = self._gated, [], 0
+            gated = self._gated
+            self._gated = []
+            self._gated_bytes = 0
             for message in gated:
                 self._send(self._connection or fresh, *message)
 

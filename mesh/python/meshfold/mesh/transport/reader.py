@@ -66,7 +66,8 @@ class MessageReader(asyncio.BufferedProtocol):
             self._missing -= len(chunk)
             if self._missing > 0:
                 return
-            data, self._partial = bytes(self._partial), bytearray()
+            data = bytes(self._partial)
+            self._partial = bytearray()
         else:
             data = bytes(chunk)
         try:
@@ -106,8 +107,10 @@ class MessageReader(asyncio.BufferedProtocol):
             if words[0] == b"HMSG" and (size := int(words.pop())):
                 if size > STORED_HEADERS_BYTES_MAX and words[-1].startswith(b"$JS.ACK."):
                     raise ValueError("headers that no entry has")
-                headers, body = _parse_headers(body[:size]), body[size:]
-            sid, reply = words[2], words[3].decode() if len(words) > 3 else ""
+                headers = _parse_headers(body[:size])
+                body = body[size:]
+            sid = words[2]
+            reply = words[3].decode() if len(words) > 3 else ""
             message = Message(words[1].decode(), body, reply, headers)
         except (ValueError, IndexError) as error:
             self._malformed(f"malformed message dropped: {type(error).__name__}")

@@ -93,7 +93,8 @@ class NatsSubscription:
 
     def moved(self, inner: Interest | None) -> None:
         """Use the next connection, and deliver the held messages that the last one did not."""
-        held, self._held = self._held or [], None
+        held = self._held or []
+        self._held = None
         for ended in (self.inner, None if self.open else inner):
             if ended is not None:
                 ended.end()

@@ -107,7 +107,8 @@ class ContactHandlers:
         :raises GrantDenied: if the sender holds no grant
         """
         self._require_grant(sender)
-        name, which = str(args.get("name", "")), str(args.get("id", ""))
+        name = str(args.get("name", ""))
+        which = str(args.get("id", ""))
         if name or which:
             found = self._find(name, which)
             if not found:
@@ -152,7 +153,8 @@ class ContactHandlers:
         return [one.name for one in self._silent()]
 
     def _silent(self) -> list[Identity]:
-        runtime, fenced = self._runtime, self._runtime.opener.starts.fenced
+        runtime = self._runtime
+        fenced = self._runtime.opener.starts.fenced
         heard = [
             runtime.directory.lookup(bytes.fromhex(member.id))
             for member in runtime.directory.members()

@@ -93,11 +93,13 @@ class Control:
         folder = group_folder(state_dir, runtime.identity)
         path = folder / "keys"
         store = KeyStore.load(path) if path.exists() else KeyStore.empty(path)
-        tree, shared = KeyTree(runtime.context.cluster, store), SharedKeys(store, group)
+        tree = KeyTree(runtime.context.cluster, store)
+        shared = SharedKeys(store, group)
         signing = PolicySigning(runtime, requester, responder, group, tree, shared, folder / "signed")
         policy_store = PolicyStore(runtime, policy_sync, group, tree, shared, signing, grace_ms)
         control = cls(runtime, authority, responder, group, policy_store)
-        control.signing, control._raft = signing, raft
+        control.signing = signing
+        control._raft = raft
         control.allow_replicas()
         try:
             await raft.listen(group)

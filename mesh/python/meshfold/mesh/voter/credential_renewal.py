@@ -102,7 +102,8 @@ class CredentialRenewal:
 
         Expired ones are included: a node that was away for longer than its grants were valid gets them again.
         """
-        found, revoked = [], self._runtime.book.policy.revoked
+        found = []
+        revoked = self._runtime.book.policy.revoked
         for key in self._log.state.snapshot(RENEWABLE):
             saved = self._log.state.values.get(f"{GRANTS}{key.removeprefix(RENEWABLE)}")
             # Avoids parsing most of the grants of others.
@@ -127,12 +128,18 @@ class CredentialRenewal:
         :param valid: its grants that are neither revoked nor expired
         :param login: whether it needs a login, too
         """
-        runtime, authority, known = self._runtime, self._authority, self._runtime.known_voters
-        now_ms, identity, narrow = runtime.clock.now_ms(), b"", ""
-        subjects, voters = runtime.subjects, known.replica_records()
+        runtime = self._runtime
+        authority = self._authority
+        known = self._runtime.known_voters
+        now_ms = runtime.clock.now_ms()
+        identity = b""
+        narrow = ""
+        subjects = runtime.subjects
+        voters = known.replica_records()
         if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not runtime.is_retired(member):
             member = _renew_identity(authority, member, now_ms)
-            identity, narrow = member.raw, narrow_login(authority, member, subjects, ())
+            identity = member.raw
+            narrow = narrow_login(authority, member, subjects, ())
         held = [*valid, *self.renewable(member.node_pub)]
         renewable = [grant for grant in held if self.is_renewable(grant, member)]
         grants = renew_grants(authority, member, held, renewable, now_ms, grace_ms)

@@ -91,7 +91,8 @@ class ElectionHandlers:
         if isinstance(found, Busy):
             return {"leader": found.leader, "retry_ms": found.retry_ms}
         timing = self._elections.timing.lasting(holder.lease_ms)
-        keys, cluster = self._runtime.keys, self._runtime.context.cluster
+        keys = self._runtime.keys
+        cluster = self._runtime.context.cluster
         proof = sign_leadership(keys, cluster, sender.tag, name, found.number)
         return {"token": found.number, "proof": proof.hex(), **asdict(timing)}
 

@@ -48,11 +48,13 @@ class ExpectedMembers:
 
         :raises NotLeader, NoQuorum: if it could not be logged
         """
-        runtime, log = self._runtime, self._control.log
+        runtime = self._runtime
+        log = self._control.log
         # A local mesh ends with its server, so nobody hears its last nodes stop.
         if not self._control.leads or runtime.context.embedded:
             return
-        directory, recorded = runtime.directory, self._tags()
+        directory = runtime.directory
+        recorded = self._tags()
         present = {one.tag for one in directory.present() if not one.name.startswith(OPERATOR)}
         silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
         for tag in recorded - present - {one.tag for one in self._members(silent)}:

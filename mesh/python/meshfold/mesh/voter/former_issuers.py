@@ -69,9 +69,13 @@ class FormerIssuers:
                         await self._copy(grant)
 
     async def _copy(self, grant: Grant) -> None:
-        control, log, now_ms = self._control, self._control.log, self._runtime.clock.now_ms()
-        values, name = log.state.values, grant.hash.hex()
-        renewable, expired = RENEWABLE + name in values, grant.not_after_ms < now_ms
+        control = self._control
+        log = self._control.log
+        now_ms = self._runtime.clock.now_ms()
+        values = log.state.values
+        name = grant.hash.hex()
+        renewable = RENEWABLE + name in values
+        expired = grant.not_after_ms < now_ms
         if is_revoked(grant, control.policy_store.record.revoked) or (expired and not renewable):
             return
         if COPIES + name not in values:
@@ -92,7 +96,8 @@ class FormerIssuers:
 
     def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:
         """Nodes get their copies only from a leader, and only after the removal is finished. Later changes do not delay that."""
-        log, now_s = self._control.log, self._runtime.loop.time()
+        log = self._control.log
+        now_s = self._runtime.loop.time()
         step_s = now_s - self._checked_s if log.status().leader is not None else 0.0
         counted = {name: seconds + step_s for name, seconds in self._served_s.items()}
         self._checked_s = now_s
@@ -104,8 +109,11 @@ class FormerIssuers:
 
     async def revoke_due(self) -> None:
         """Revoke the issuers whose time is over, if this voter leads. Call it regularly at every voter."""
-        known, store, log = self._runtime.known_voters, self._control.policy_store, self._control.log
-        former, saved = known.former_issuers(), log.state.values.get(SERVED_KEY)
+        known = self._runtime.known_voters
+        store = self._control.policy_store
+        log = self._control.log
+        former = known.former_issuers()
+        saved = log.state.values.get(SERVED_KEY)
         logged: dict[str, float] = json.loads(saved.value) if saved is not None else {}
         self._count_time(former, logged)
         if not self._control.leads:

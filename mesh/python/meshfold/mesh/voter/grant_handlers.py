@@ -229,7 +229,8 @@ class GrantHandlers:
 
     async def _delete_expired(self, noted: Mapping[str, Versioned]) -> bool:
         """Delete expired grants, except for revoked ones, which the policy still names. Return whether there were any."""
-        before_ms, expired = self._runtime.clock.now_ms() - ENDED_MS, []
+        before_ms = self._runtime.clock.now_ms() - ENDED_MS
+        expired = []
         for saved in noted.values():
             grant = Grant.parse(saved.value)
             was_ended = ENDED + grant.hash.hex() in self._log.state.values

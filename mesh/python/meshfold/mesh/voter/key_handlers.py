@@ -102,7 +102,8 @@ class KeyHandlers:
         """Add the frame counters of the last heartbeats to the rotation plan."""
         directory = self._runtime.directory
         for tag in directory.tags():
-            heartbeat, incarnation = directory.last(tag), directory.incarnation(tag)
+            heartbeat = directory.last(tag)
+            incarnation = directory.incarnation(tag)
             if heartbeat is None or incarnation is None:
                 continue
             for route in heartbeat.routes:
@@ -190,7 +191,8 @@ class KeyHandlers:
 
         :raises WiringError: if the route is not shreddable
         """
-        runtime, address = self._runtime, parse_address(str(args.get("route", "")))
+        runtime = self._runtime
+        address = parse_address(str(args.get("route", "")))
         self._require_admin(sender, "shred keys", address.text)
         try:
             epoch = int(args.get("epoch", -1))

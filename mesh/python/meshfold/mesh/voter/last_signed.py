@@ -59,4 +59,5 @@ class LastSigned:
         """
         body = _COPY.pack(*rank, digest, 0)[:-4]
         write_private(self._path, 2 * (body + crc32c(body).to_bytes(4, "big")))
-        self.rank, self.digest = Rank(*rank), digest
+        self.rank = Rank(*rank)
+        self.digest = digest

@@ -140,7 +140,9 @@ class LogHandlers:
 
     async def submit(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `log_submit`: commit a change. Its id makes a repeated query harmless."""
-        key, value, number = str(args.get("key", "")), _bytes(args, "value"), _bytes(args, "id")
+        key = str(args.get("key", ""))
+        value = _bytes(args, "value")
+        number = _bytes(args, "id")
         try:
             op = Op[str(args.get("op", ""))]
         except KeyError:
@@ -155,7 +157,8 @@ class LogHandlers:
 
     async def watch(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `log_watch`: the changes after an index. Without any, wait for one for at most `HOLD_S_MAX`."""
-        prefix, after = str(args.get("prefix", "")), _number(args, "after")
+        prefix = str(args.get("prefix", ""))
+        after = _number(args, "after")
         self._require(sender, prefix, Action.PAYLOAD_OPEN)
         found, upto = self._page(prefix, after)
         if not found and self._held.total() < HELD_MAX and self._held[sender.tag] < HELD_EACH_MAX:
@@ -193,7 +196,8 @@ class LogHandlers:
 
     async def snapshot(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `log_snapshot`: one page. All pages of one cursor have the state of one index."""
-        prefix, cursor = str(args.get("prefix", "")), str(args.get("cursor", ""))
+        prefix = str(args.get("prefix", ""))
+        cursor = str(args.get("cursor", ""))
         self._require(sender, prefix, Action.PAYLOAD_OPEN)
         if cursor:
             known = self._snapshots.pop(cursor, None)
@@ -201,7 +205,8 @@ class LogHandlers:
                 raise QueueFull(
                     "this snapshot is not kept any more", fix="read it again", capacity=SNAPSHOTS_MAX
                 )
-            index, rest = known.index, known.rest
+            index = known.index
+            rest = known.rest
         else:
             # The read proves that this voter still leads. Nothing is awaited between it and the status.
             rest = list((await self._log.snapshot(prefix)).items())

@@ -95,7 +95,8 @@ class LoginRevoker:
 
     async def _take_over(self) -> None:
         """Continue where the last leader stopped. It may have ended while a login was spared."""
-        term, saved = self._log.status().term, self._log.state.values.get(LOGINS_KEY)
+        term = self._log.status().term
+        saved = self._log.state.values.get(LOGINS_KEY)
         if term != self._term and (saved is not None or self._authority.revokes_logins):
             raw = self._authority.dump_revoked() if saved is None else zlib.decompress(saved.value)
             await asyncio.to_thread(self._authority.load_revoked, raw)

@@ -115,7 +115,8 @@ class MemberHandlers:
         return [one for one in grants if one.tag == identity.tag and one.hash not in revoked]
 
     def _document(self, identity: Identity) -> dict[str, Any]:
-        runtime, own = self._runtime, self._runtime.is_ours(identity)
+        runtime = self._runtime
+        own = self._runtime.is_ours(identity)
         incarnation = runtime.graph.incarnation if own else runtime.directory.incarnation(identity.tag)
         return {
             "name": identity.name,

@@ -47,7 +47,8 @@ class MemberPublisher:
         """Return when the list has another version, or after `WAIT_S`."""
         if self._waiting.total() >= WAITING_MAX or self._waiting[subscriber] >= WAITING_EACH_MAX:
             return
-        now, own = self._runtime.loop.time, Counter((subscriber,))
+        now = self._runtime.loop.time
+        own = Counter((subscriber,))
         end_s = now() + WAIT_S
         self._waiting += own
         try:

@@ -50,7 +50,8 @@ def ended_revocations(
     A link expires at its own time. A key expires with its identity and every grant that names it. The key of an issuer
     stays revoked: it may have a newer delegation than any grant shows.
     """
-    revoked, before_ms = record.revoked, now_ms - ENDED_MS
+    revoked = record.revoked
+    before_ms = now_ms - ENDED_MS
     last: dict[bytes, int] = {}
     issuers: set[bytes] = set()
     for saved in grants.values():

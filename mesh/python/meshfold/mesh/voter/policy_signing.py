@@ -97,7 +97,9 @@ class PolicySigning:
         if own is None:
             return None, self._last_signed.rank
         voters = len(self._runtime.voters)
-        signatures, refusals, floor = [own], list[str](), Rank(0, 0)
+        signatures = [own]
+        refusals = list[str]()
+        floor = Rank(0, 0)
         pending = {asyncio.create_task(self._ask_signature(one, record, args)) for one in self._others()}
         while pending and 2 * len(signatures) <= voters:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
@@ -233,7 +235,8 @@ class PolicySigning:
 
         :raises FrameRejected: with reason `member` or `policy` if it may not
         """
-        runtime, state = self._runtime, self._log.state
+        runtime = self._runtime
+        state = self._log.state
         if (proposed.cluster, proposed.voters) != (runtime.context.cluster, voters_hash(runtime.voters)):
             raise FrameRejected("member", "a record of another set of voters")
         now_ms = runtime.clock.now_ms()

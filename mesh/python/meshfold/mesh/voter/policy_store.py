@@ -150,7 +150,8 @@ class PolicyStore:
 
         :raises NoQuorum: if it does not name this voter, because a change is not finished
         """
-        known, saved = self._runtime.known_voters, self._log.state.values.get(VOTERS_KEY)
+        known = self._runtime.known_voters
+        saved = self._log.state.values.get(VOTERS_KEY)
         if saved is not None and saved.version != self._voters_version:
             async with self._changing:
                 known.take(VoterState(saved.value))
@@ -168,7 +169,8 @@ class PolicyStore:
     def _take(self, saved: Versioned | None) -> None:
         """Use a newer record of the log."""
         if saved is not None and saved.version != self._version:
-            self.record, self._version = PolicyRecord.parse(saved.value), saved.version
+            self.record = PolicyRecord.parse(saved.value)
+            self._version = saved.version
             self._runtime.book.set_policy(self.record.policy)
 
     def erase_shredded(self, record: PolicyRecord) -> None:
@@ -224,14 +226,16 @@ class PolicyStore:
                     await self._shared.note()
                 index = await self._log.compare_and_set(POLICY_KEY, new.encode(), self._version)
                 if index is not None:
-                    self.record, self._version = new, index
+                    self.record = new
+                    self._version = index
                     self._runtime.book.set_policy(new.policy)
                     if new.epochs != old.epochs:
                         await self._remember()
                     return new
                 saved = await self._log.get(POLICY_KEY)
                 if saved is not None:
-                    self.record, self._version = PolicyRecord.parse(saved.value), saved.version
+                    self.record = PolicyRecord.parse(saved.value)
+                    self._version = saved.version
         raise NoQuorum("the policy was changed by others all the time", group=GROUP)
 
     def grants_with_keys(self, tag: bytes) -> list[Grant]:
@@ -323,7 +327,8 @@ class PolicyStore:
         """Generate the next members' key, and return when it begins. The voters that sign the next record fetch it."""
         # Not during a change, which would list the key in the log before a majority has it.
         async with self._changing:
-            store, at_ms = self.tree.store, self._stamped_ms() + LEAD_MS
+            store = self.tree.store
+            at_ms = self._stamped_ms() + LEAD_MS
             await asyncio.to_thread(store.draw_members, store.members()[-1][0] + 1, at_ms)
         return at_ms
 
@@ -367,7 +372,8 @@ class PolicyStore:
     async def prune(self, now_ms: int) -> bool:
         """Drop revocations of what has expired. Return whether there were any."""
         await self.lead()
-        grants, members = await self._log.snapshot("grant/"), await self._log.snapshot("member/")
+        grants = await self._log.snapshot("grant/")
+        members = await self._log.snapshot("member/")
         ended = ended_revocations(self.record, now_ms, grants, members)
         if not ended:
             return False
@@ -496,7 +502,8 @@ class PolicyStore:
         if not self.is_current:
             # `lead` has the new voters sign it.
             return
-        runtime, raw = self._runtime, self.record.encode()
+        runtime = self._runtime
+        raw = self.record.encode()
         if runtime.grants:
             own = runtime.book.grants_of(runtime.identity.tag)
             self._policy_sync.install(self.packet_for(runtime.identity, own), own=self.record)

@@ -64,7 +64,8 @@ class RaftChannels:
 
         :raises FrameRejected: as `Channel.open_request`, or if the channel is not that of the running voter
         """
-        runtime, now_ms = self._runtime, self._runtime.clock.mono_ms()
+        runtime = self._runtime
+        now_ms = self._runtime.clock.mono_ms()
         if (channel := runtime.channels.of(message.data)) is None:
             return None
         if channel.peer != voter.tag:

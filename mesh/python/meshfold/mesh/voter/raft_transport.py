@@ -61,12 +61,15 @@ class RaftTransport:
         self._log: RaftLog | None = None
         self._jobs: list[asyncio.Task[None]] = []
         self._subscription: Subscribed | None = None
-        #: messages that were sent, and those lost before that, by reason
-        self.sent, self.lost = 0, Counter[str]()
+        #: messages that were sent
+        self.sent = 0
+        #: messages that could not be sent, by reason
+        self.lost = Counter[str]()
 
     def _peer(self, number: int) -> Identity | None:
         """The other voter or learner with this number."""
-        runtime, tag = self._runtime, number.to_bytes(8, "big")
+        runtime = self._runtime
+        tag = number.to_bytes(8, "big")
         found = runtime.known_voters.replicas.get(tag)
         return None if found is None or runtime.is_ours(found) or runtime.is_retired(found) else found
 
@@ -99,7 +102,8 @@ class RaftTransport:
         while True:
             left_s = self._heard_s + PROBE_S - loop.time()
             await asyncio.sleep(left_s if left_s > 0 else PROBE_S)
-            leader, heard_s = log.leader, self._heard_s
+            leader = log.leader
+            heard_s = self._heard_s
             peer = self._peer(leader) if leader is not None and loop.time() - heard_s >= PROBE_S else None
             if peer is not None and await self._is_gone(peer) and self._heard_s == heard_s:
                 await log.replace_leader()
@@ -134,7 +138,8 @@ class RaftTransport:
                     self.lost[error.code] += 1
 
     def _on_message(self, message: Message) -> None:
-        refusals, log = self._runtime.refusals, self._log
+        refusals = self._runtime.refusals
+        log = self._log
         if log is None or (message.reply and not message.data):
             return
         try:

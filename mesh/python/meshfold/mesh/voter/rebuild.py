@@ -83,11 +83,14 @@ def rebuild(
     """
     if context.authority_dir is None:
         raise _no_voter(name)
-    authority, now_ms = AuthorityFolder.open(context.authority_dir), time.time_ns() // 1_000_000
-    root, own = authority.root(lock), _enrolment(context, name, now_ms)
+    authority = AuthorityFolder.open(context.authority_dir)
+    now_ms = time.time_ns() // 1_000_000
+    root = authority.root(lock)
+    own = _enrolment(context, name, now_ms)
     known = KnownVoters(Directory(own.trust, HybridClock(SystemClock())), own.voters)
     known.load(context)
-    identity, folder = own.identity, group_folder(context.state_dir, own.identity)
+    identity = own.identity
+    folder = group_folder(context.state_dir, own.identity)
     with contextlib.closing(own.store.restart_state) as files:
         files.acquire()
         state, term = _read(context.state_dir, own, known)
@@ -133,9 +136,11 @@ def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValue
         state, term = read_replica(path, raft_id(own.identity.tag))
     elif (state_dir / "voter" / "log").exists():
         with contextlib.closing(open_solo(state_dir, own.identity)) as log:
-            state, term = log.state, log.status().term
+            state = log.state
+            term = log.status().term
     else:
-        state, term = KeyValues(), 0
+        state = KeyValues()
+        term = 0
     if POLICY_KEY not in state.values:
         raise _no_voter(own.identity.name)
     return state, term
@@ -174,7 +179,8 @@ def _policy(
 
 def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> Epochs:
     """Replace every key. No older one is needed afterwards, so it does not matter which of them this voter has."""
-    store, root = tree.store, epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
+    store = tree.store
+    root = epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
     # The policy does not name the epoch of the members' key. It skips as far as the root, and so past every earlier rebuild.
     skipped = root - max(
         (epoch for epoch in range(root - EPOCHS_SKIPPED + 1) if store.has_root(epoch)), default=0

@@ -70,7 +70,8 @@ class SharedKeys:
         A members' key that newer ones have pushed out of the store is not missing. The log still lists it if the leader failed
         while it replaced that key.
         """
-        held, epochs = self.held(), [one[0] for one in self._store.members()]
+        held = self.held()
+        epochs = [one[0] for one in self._store.members()]
         oldest = epochs[0] if len(epochs) >= MEMBERS_KEPT else 0
         return {
             name: value

@@ -29,12 +29,15 @@ class SiteHandlers:
     """Answers the queries about vouchers at the voter that leads."""
 
     def __init__(self, runtime: Runtime, control: Control) -> None:
-        self._runtime, self._control, self._catalog = runtime, control, Catalog(control.log)
+        self._runtime = runtime
+        self._control = control
+        self._catalog = Catalog(control.log)
 
     async def vouch(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `site_vouch`. See `Vouchers.write`."""
         query = from_document(args, Vouch)
-        address, issuer = Address.parse(query.route), self._control.authority.issuer
+        address = Address.parse(query.route)
+        issuer = self._control.authority.issuer
         recipient = await self._recipient(sender, address, query.recipient)
         try:
             if is_mirror(address.text):
@@ -50,8 +53,10 @@ class SiteHandlers:
 
     async def _recipient(self, sender: Identity, address: Address, raw: bytes) -> Recipient:
         """Return the voters that the sender may carry a route to. A link keeps its first ones, so a used token is worthless."""
-        recipient, log = Recipient.check(raw), self._control.log
-        key, grants = RECIPIENTS + recipient.invitation, self._runtime.book.grants_of(sender.tag)
+        recipient = Recipient.check(raw)
+        log = self._control.log
+        key = RECIPIENTS + recipient.invitation
+        grants = self._runtime.book.grants_of(sender.tag)
         is_ours = recipient.voters_pub == self._control.authority.issuer.certificate.enrol_pub
         if not is_ours and carries(grants, address.text, recipient.invitation):
             if key not in log.state.values:
@@ -75,7 +80,8 @@ class SiteHandlers:
         # The key of a later epoch would outlast the revocation of the link.
         if unpack_vector(query.key_epochs) > store.record.epochs.timeline(address.tokens)[-1][1]:
             raise FrameRejected("epoch", "that key epoch has not been announced")
-        route, writer = self._catalog.route(address.text), self._catalog.writer(address.text, query.producer)
+        route = self._catalog.route(address.text)
+        writer = self._catalog.writer(address.text, query.producer)
         if route is None or writer is None:
             raise FrameRejected("role", "that node never owned the route")
         return Voucher.write(
@@ -92,7 +98,8 @@ class SiteHandlers:
     async def open(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `site_open`. See `Vouchers.open`."""
         query = from_document(args, OpenVoucher)
-        mirror, wanted = Address.parse(query.mirror), {"m": Action.META_READ}
+        mirror = Address.parse(query.mirror)
+        wanted = {"m": Action.META_READ}
         if query.payloads:
             wanted["d"] = Action.PAYLOAD_OPEN
         for action in wanted.values():

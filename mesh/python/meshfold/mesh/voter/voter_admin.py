@@ -44,7 +44,8 @@ async def _states(
 
 async def list_voters(runtime: Runtime, requester: Requester) -> dict[str, Any]:
     """Ask every voter and learner for its state. This needs no majority."""
-    known, rows = runtime.known_voters, list[dict[str, Any]]()
+    known = runtime.known_voters
+    rows = list[dict[str, Any]]()
     states = await _states(runtime, requester, known.replicas.values())
     for tag, identity in known.replicas.items():
         state = states.get(tag, {})
@@ -127,7 +128,9 @@ class VoterAdmin:
 
     async def _drive(self, propose: Callable[[], Awaitable[VoterList | None]]) -> None:
         """Submit proposals until there is nothing to propose. That is decided by the signed list, not by a voter's word."""
-        loop, said, pause_s = self._runtime.loop, "", PAUSE_S
+        loop = self._runtime.loop
+        said = ""
+        pause_s = PAUSE_S
         deadline = loop.time() + self._wait_s
         while True:
             try:
@@ -191,13 +194,15 @@ class VoterAdmin:
             return None
         if len(known.voters) >= VOTERS_MAX:
             raise ConfigError(f"a mesh has at most {VOTERS_MAX} voters", fix="remove one first", item=name)
-        number, member = known.number, await self._member(name)
+        number = known.number
+        member = await self._member(name)
         state = (await self._responding([*known.voters, member])).get(member.tag)
         if state is None:
             raise ConfigError(f"{name} does not respond", fix="start it: meshfold node run", item=name)
         if known.number != number:
             raise NoQuorum("the voters have changed meanwhile", group=GROUP)
-        voters, held = self._voters(), state["certificate"]
+        voters = self._voters()
+        held = state["certificate"]
         for one in (*voters, *(voter for proposal in known.proposals for voter in proposal.voters)):
             if held is not None and one.certificate.identity_pub == held.identity_pub:
                 # It is a learner already, or runs from the folder of a voter.

@@ -102,7 +102,8 @@ class VoterChanges:
 
     async def _decide(self, proposal: VoterList) -> str:
         """Steps 1 and 2. Return what the change waits for; empty if it is decided."""
-        known, log = self._known, self._control.log
+        known = self._known
+        log = self._control.log
         if proposal.number != known.number + 1 or NEXT_KEY in log.state.values:
             return "the voters have changed meanwhile"
         self._check(proposal)
@@ -132,11 +133,13 @@ class VoterChanges:
 
         :raises NotLeader, NoQuorum: if it could not be finished now
         """
-        log, store = self._control.log, self._control.policy_store
+        log = self._control.log
+        store = self._control.policy_store
         if not isinstance(log, RaftLog) or NEXT_KEY not in log.state.values or not self._control.leads:
             return
         async with self._changing:
-            saved, term = await log.get(NEXT_KEY), log.status().term
+            saved = await log.get(NEXT_KEY)
+            term = log.status().term
             if saved is None:
                 return
             decided = VoterList.parse(saved.value)
@@ -232,7 +235,8 @@ class VoterChanges:
         :raises ConfigError: if the period is too short or too long
         """
         require_admin(self._runtime.book, sender, "set the grace period")
-        store, grace_ms = self._control.policy_store, check_grace(float(args["seconds"]))
+        store = self._control.policy_store
+        grace_ms = check_grace(float(args["seconds"]))
         record = await store.change(lambda old: replace(old, grace_ms=grace_ms))
         await store.publish()
         return {"grace_s": grace_ms / 1000, "policy": record.encode().hex()}

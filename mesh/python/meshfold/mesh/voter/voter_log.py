@@ -58,7 +58,8 @@ def convert_solo(state_dir: Path, identity: Identity) -> None:
 
     :raises OSError: if the disk cannot be written; otherwise as `open_solo`
     """
-    solo, folder = state_dir / "voter", group_folder(state_dir, identity)
+    solo = state_dir / "voter"
+    folder = group_folder(state_dir, identity)
     if not (solo / "log").exists():
         return
     if not (folder / "raft").exists():
@@ -84,7 +85,9 @@ def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
         replica is gone, so that it could vote differently
     :raises StoreDamaged: if acknowledged entries are damaged
     """
-    identity, state_dir, founders = runtime.identity, runtime.context.state_dir, None
+    identity = runtime.identity
+    state_dir = runtime.context.state_dir
+    founders = None
     if runtime.known_voters.number == 0 and runtime.is_voter:
         if len(runtime.voters) == 1:
             convert_solo(state_dir, identity)
@@ -92,7 +95,8 @@ def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
             raise _other_founders(state_dir / "voter", "one voter")
         else:
             founders = sorted(raft_id(one.tag) for one in runtime.voters)
-    path, mark = group_folder(state_dir, identity) / "raft", runtime.store.restart_state.folder / "voted"
+    path = group_folder(state_dir, identity) / "raft"
+    mark = runtime.store.restart_state.folder / "voted"
     # A voter that is no founder got its log as a learner.
     has_voted = mark.exists() or (runtime.is_voter and founders is None)
     if has_voted and not (path / "state").exists():

@@ -79,7 +79,8 @@ class VoterRole:
                 self._wake.set()
 
     async def _follow(self) -> None:
-        runtime, services = self._runtime, self._services
+        runtime = self._runtime
+        services = self._services
         if (control := services.control) is not None:
             if self._is_replica and isinstance(control.log, SoloLog) == is_solo(runtime):
                 control.allow_replicas()
@@ -119,7 +120,8 @@ class VoterRole:
         """Answer `voter_state`: this node's issuer, if it has one, and how far its control log is."""
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "see the voters")
-        control, complete = self._services.control, (self._authority_dir / "root.sealed").exists()
+        control = self._services.control
+        complete = (self._authority_dir / "root.sealed").exists()
         return {
             "certificate": (self._authority_dir / "issuer" / "certificate").read_bytes().hex()
             if complete
@@ -135,7 +137,8 @@ class VoterRole:
 
         :raises FrameRejected: if the root key did not propose this node with this issuer, or the node is a learner already
         """
-        runtime, known = self._runtime, self._runtime.known_voters
+        runtime = self._runtime
+        known = self._runtime.known_voters
         require_admin(runtime.book, sender, "change the voters")
         known.take(VoterState.decode(bytes.fromhex(args["voter_state"])))
         proposal = VoterList.parse(bytes.fromhex(args["proposal"]))

@@ -97,7 +97,9 @@ class VoterServices:
         """Open the control log and answer the queries for voters. Raises as `Control.open`."""
         from meshfold.mesh.voter.store import StoreHandlers
 
-        runtime, requester, responder = self._runtime, self._requester, self._responder
+        runtime = self._runtime
+        requester = self._requester
+        responder = self._responder
         control = await Control.open(runtime, requester, responder, self._policy_sync)
         self.control = control
         self._store = StoreHandlers(runtime, responder, control.log)
@@ -112,7 +114,8 @@ class VoterServices:
         leader.answers("site_open", lambda sender, args: self._sites(control).open(sender, args))
         self._keys = KeyHandlers(runtime, requester, leader, control, self._policy_sync, self._clock_check)
         self._admissions = Admissions(runtime, self._voter_client, leader, control, grants)
-        voter_list, issuers = self._policy_sync.voter_list, FormerIssuers(runtime, control, grants.revoking)
+        voter_list = self._policy_sync.voter_list
+        issuers = FormerIssuers(runtime, control, grants.revoking)
         changes = VoterChanges(runtime, requester, responder, control, voter_list, issuers)
         runtime.directory.is_recorded = control.members.is_recorded
         self._voter_client.answers_itself = True
@@ -206,7 +209,8 @@ class VoterServices:
         if self._store is not None:
             self._store.on_policy()
         if self.control is not None:
-            store, writer = self.control.policy_store, self._runtime.store.restart_state.writer
+            store = self.control.policy_store
+            writer = self._runtime.store.restart_state.writer
             folder = store.tree.store.folder
             assert writer is not None and folder is not None
             writer.run(folder, partial(store.erase_shredded, record))
@@ -263,7 +267,8 @@ class VoterServices:
 
     async def close(self) -> None:
         """Close the control log. It can be opened again."""
-        control, self.expires_ms = self.control, {}
+        control = self.control
+        self.expires_ms = {}
         self.control = self.login_revoker = self.expected = self._contacts = self._keys = self._admissions = (
             None
         )

@@ -75,7 +75,8 @@ class Candidacy:
 
     def report(self) -> TaskReport:
         """Return what the other candidates should know."""
-        term, task = self.term, self.spec.name.task
+        term = self.term
+        task = self.spec.name.task
         if term is not None:
             return TaskReport(term.lease.token.number, self._memory.number, False, term.counters)
         if self._memory.number < self._roster.highest[task]:
@@ -86,7 +87,8 @@ class Candidacy:
 
     async def run(self) -> None:
         """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
-        election, problems = self.spec.name.election, self._runtime.problems
+        election = self.spec.name.election
+        problems = self._runtime.problems
         try:
             while True:
                 try:
@@ -115,7 +117,9 @@ class Candidacy:
             await self._copy.stop()
 
     async def _serve(self, lease: Lease) -> None:
-        runtime, spec, log = self._runtime, self.spec, self._log
+        runtime = self._runtime
+        spec = self.spec
+        log = self._log
         generation = await log.generation(spec.name.journal)
         async with log.follow([spec.name.journal]) as records:
             journal = Journal(log, records, spec, lease, self._copy)
@@ -138,22 +142,28 @@ class Candidacy:
         """
         reported = self._roster.highest[self.spec.name.task]
         await journal.claim()
-        state, memory = journal.state, self._memory
+        state = journal.state
+        memory = self._memory
         if memory.number > state.number:
-            state.number, state.parts, state.outputs = memory.number, memory.parts, memory.outputs
+            state.number = memory.number
+            state.parts = memory.parts
+            state.outputs = memory.outputs
         head = Head.of(self.spec, state.parts, self._runtime.clock.physical.now()[0])
         highest = max(reported, state.unreachable, journal.mark)
         if lost := commits_between(state.number, highest):
             self._give_up_commits(lost)
             # Event numbers will be used again, so readers must not take them for duplicates.
-            head.incarnation, head.numbers = os.urandom(8), dict.fromkeys(head.numbers, 0)
+            head.incarnation = os.urandom(8)
+            head.numbers = dict.fromkeys(head.numbers, 0)
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + lost
-            state.number, state.outputs = highest, []
+            state.number = highest
+            state.outputs = []
         self._behind_since = None
         return head
 
     def _give_up_commits(self, lost: int) -> None:
-        now, path = self._runtime.loop.time(), self.spec.name.journal.text
+        now = self._runtime.loop.time()
+        path = self.spec.name.journal.text
         self._behind_since = self._behind_since or now
         what = f"the broker has lost {lost} or more commits of {path}"
         if now - self._behind_since < REPAIR_S:

@@ -31,8 +31,12 @@ class MeshJoinPlan:
         state_bytes: int,
         start: Callable[[Sequence[TaskSpec]], Work],
     ) -> None:
-        self.name, self.left, self.right = name, left, right
-        self._within, self._partitions, self._state_bytes = within, partitions, state_bytes
+        self.name = name
+        self.left = left
+        self.right = right
+        self._within = within
+        self._partitions = partitions
+        self._state_bytes = state_bytes
         self._start = start
         self._work: Work | None = None
         with Graph() as graph:

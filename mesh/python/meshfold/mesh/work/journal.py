@@ -48,7 +48,8 @@ class Journal:
         self._route = spec.name.journal
         self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
         self._written = 0
-        self._changes, self._changes_bytes = CHANGES_MAX, 0
+        self._changes = CHANGES_MAX
+        self._changes_bytes = 0
         self.state = JournalState()
         #: where the last snapshot is in the store, and its number; earlier records are not needed
         self.snapshot_seq = self.snapshot_number = 0
@@ -92,12 +93,10 @@ class Journal:
                     return
                 self.request_snapshot()
             elif seq := await self._write(Record("snapshot", token, number, dict(parts), outputs)):
-                self.snapshot_seq, self.snapshot_number, self._changes, self._changes_bytes = (
-                    seq,
-                    number,
-                    0,
-                    0,
-                )
+                self.snapshot_seq = seq
+                self.snapshot_number = number
+                self._changes = 0
+                self._changes_bytes = 0
                 return
         raise self._not_kept()
 

@@ -44,7 +44,8 @@ class LocalCopy:
 
     async def load(self) -> JournalState:
         """Return the last commit, or an empty state if it is outdated or unreadable. Raises as `LocalStore` and `VoterClient.ask`."""
-        state, last = JournalState(), (await self._store.totals(self._key)).last
+        state = JournalState()
+        last = (await self._store.totals(self._key)).last
         known = await self._log.state(self._journal) if last else None
         # A journal without a mark was purged.
         if known is None or not 0 < known.mark <= last:
@@ -61,7 +62,8 @@ class LocalCopy:
         return state
 
     async def _open(self, row: Row) -> Record:
-        route, writer = self._journal, self._runtime.identity
+        route = self._journal
+        writer = self._runtime.identity
         parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
         return msgspec.msgpack.decode(b"".join(one.payload or b"" for one in parts if one), type=Record)
 
@@ -76,7 +78,9 @@ class LocalCopy:
         await asyncio.wait([self._writing], timeout=DISK_S)
 
     async def _write(self, record: Record) -> None:
-        route, data, problems = self._journal, msgspec.msgpack.encode(record), self._runtime.problems
+        route = self._journal
+        data = msgspec.msgpack.encode(record)
+        problems = self._runtime.problems
         try:
             stamp = await self._log.wait_for_stamp(route)
             parts = (

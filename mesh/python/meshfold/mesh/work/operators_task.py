@@ -102,7 +102,8 @@ class OperatorsTask(Task):
         self._restore(context.saved)
 
     def _restore(self, saved: Mapping[str, bytes]) -> None:
-        graph, operators = self._graph, self._graph.operators()
+        graph = self._graph
+        operators = self._graph.operators()
         installed = dict(zip(_part_names(one.name for one in operators), operators, strict=True))
         for name, data in saved.items():
             if name in installed:

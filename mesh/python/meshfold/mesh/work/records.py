@@ -72,7 +72,8 @@ class JournalState:
             return False
         parts = record.parts if record.kind == "snapshot" else {**self.parts, **record.parts}
         self.parts = {name: data for name, data in parts.items() if data is not None}
-        self.number, self.outputs = record.number, record.outputs
+        self.number = record.number
+        self.outputs = record.outputs
         return True
 
     def changes(self, parts: dict[str, bytes]) -> dict[str, bytes | None]:

@@ -63,7 +63,8 @@ class Roster:
         try:
             answer = convert(await self._voters.ask_once("work_roster", args, self._ask_s), _Answer)
         except TransportTimeout:
-            waited_s, self._ask_s = self._ask_s, min(2 * self._ask_s, ASK_S_MAX)
+            waited_s = self._ask_s
+            self._ask_s = min(2 * self._ask_s, ASK_S_MAX)
             raise TransportTimeout(
                 f"no voter answered within {round(waited_s, 1):g} s",
                 fix="check that the voters run, and that neither they nor this node are overloaded",
@@ -79,7 +80,8 @@ class Roster:
                     reports[node] = report
         self._rounds += 1
         if reports.keys() != self._reports.keys():
-            self._placed, self._rounds = place([name.election for name in self._tasks], reports), 1
+            self._placed = place([name.election for name in self._tasks], reports)
+            self._rounds = 1
         self._reports = reports
         for report in reports.values():
             for task, one in report.items():

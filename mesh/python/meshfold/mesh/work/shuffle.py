@@ -99,7 +99,8 @@ class _Shuffle(Task):
         self._unread = unread
         self._saved: list[int] = []
         #: bytes by partition: sent, and no longer in its inbox
-        self._sent, self._done = [0] * len(partitions), [0] * len(partitions)
+        self._sent = [0] * len(partitions)
+        self._done = [0] * len(partitions)
         if context.saved:
             self._sent, self._done = msgspec.msgpack.decode(
                 context.saved["offsets"], type=tuple[list[int], list[int]]
@@ -108,7 +109,8 @@ class _Shuffle(Task):
     def has_room(self) -> bool:
         for number, done in enumerate(self._done):
             self._done[number] = max(done, self._context.counters_of(str(number)).get("offset", 0))
-            unread, incarnation = self._unread[number], self._context.graph.incarnation
+            unread = self._unread[number]
+            incarnation = self._context.graph.incarnation
             while unread and (unread[0].offset <= self._done[number] or unread[0].incarnation != incarnation):
                 unread.popleft()
         behind = max(sent - done for sent, done in zip(self._sent, self._done, strict=True))
@@ -153,7 +155,8 @@ class _Shuffle(Task):
         return parts
 
     def save(self) -> dict[str, bytes]:
-        self._uncommitted, self._saved = 0, list(self._sent)
+        self._uncommitted = 0
+        self._saved = list(self._sent)
         return {"offsets": msgspec.msgpack.encode((self._sent, self._done))}
 
 

@@ -145,9 +145,12 @@ class TaskGraph:
         :raises TooLarge: if there were too many outputs
         :raises WiringError: if the state cannot be saved
         """
-        parts, head = self.task.save(), self.head
+        parts = self.task.save()
+        head = self.head
         outputs = [one for route, tap in self._taps.items() for one in self._drain(route, tap, token)]
-        head.steady_ns, head.position, head.counters = self._clock.now()[1], position, dict(self.counters)
+        head.steady_ns = self._clock.now()[1]
+        head.position = position
+        head.counters = dict(self.counters)
         head.numbers = {route.address: published(self.graph, route) for route in known_routes(self.graph)}
         return parts | {_HEAD: msgspec.msgpack.encode(head)}, outputs
 

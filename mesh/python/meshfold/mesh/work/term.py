@@ -67,7 +67,9 @@ class Term:
         self.task = graph.task
         #: as of the last commit
         self.counters = dict(graph.counters)
-        self._wake, self._room, self._committed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._room = asyncio.Event()
+        self._committed = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._ended = False
         #: when the next commit is due, by the clock of the event loop; None if nothing has changed
@@ -120,8 +122,10 @@ class Term:
 
     def flow(self) -> list[dict[str, Any]]:
         """The accounting of the inputs in this term."""
-        runtime, task = self._runtime, {"task": self.spec.name.text}
-        now_ns, lag = runtime.clock.mono_ns(), self._inputs.lag()
+        runtime = self._runtime
+        task = {"task": self.spec.name.text}
+        now_ns = runtime.clock.mono_ns()
+        lag = self._inputs.lag()
         return [row | task for one in self._accounts.values() for row in one.rows(runtime.name, now_ns, lag)]
 
     def _over(self) -> NotLeader:
@@ -134,7 +138,8 @@ class Term:
         self._wake.set()
 
     async def _read_all(self) -> None:
-        loop, turn_ends = self._runtime.loop, 0.0
+        loop = self._runtime.loop
+        turn_ends = 0.0
         while True:
             while self._read_bytes >= READ_BYTES or not self.task.has_room():
                 self._room.clear()
@@ -150,10 +155,12 @@ class Term:
                 turn_ends = loop.time() + TURN_S
 
     def _events(self, batch: StoredBatch) -> list[Event[Any]]:
-        route, counters = batch.route, self._graph.counters
+        route = batch.route
+        counters = self._graph.counters
         if batch.schema_id == SNAPSHOT_SCHEMA:
             raise incomplete_input(route)
-        account, new = self._accounts[route].of(batch), batch.count - batch.seen
+        account = self._accounts[route].of(batch)
+        new = batch.count - batch.seen
         if batch.missed:
             stored = self._inputs.entries.following.routes.get(route.address)
             expired = stored is not None and stored.expired_seq > batch.previous_seq
@@ -203,10 +210,13 @@ class Term:
         began = self._runtime.loop.time()
         # Nothing is awaited here, so position, state and outputs are of the same moment.
         parts, outputs = self._graph.capture(self._inputs.position.encode(), self.lease.token)
-        counters, waiting, read_seq = dict(self._graph.counters), len(self._waiting), self._read_seq
+        counters = dict(self._graph.counters)
+        waiting = len(self._waiting)
+        read_seq = self._read_seq
         catching_up = self._read_bytes >= READ_BYTES
         self._untrimmed_bytes += self._read_bytes
-        self._commit_at, self._read_bytes = None, 0
+        self._commit_at = None
+        self._read_bytes = 0
         self.check_room()
 
         await self._journal.commit(parts, outputs)
@@ -230,7 +240,8 @@ class Term:
             if one.address not in routes:
                 self._graph.counters["refused"] += one.count
                 continue
-            origin, token = self._graph.origin, self.lease.token.number
+            origin = self._graph.origin
+            token = self.lease.token.number
             self.lease.check()
             if (writer := self._outputs.writers.get(one.address)) is not None:
                 await writer.append(one, Envelope(token, origin))
@@ -245,7 +256,8 @@ class Term:
 
     async def _trim_all(self) -> None:
         """Remove what no successor needs. If the voters or the broker do not answer, try again after the next commit."""
-        name, generation = self.spec.name, self._graph.head.generation
+        name = self.spec.name
+        generation = self._graph.head.generation
         while True:
             await self._committed.wait()
             self._committed.clear()
@@ -260,10 +272,12 @@ class Term:
 
     async def _watch_store(self) -> None:
         """Write a snapshot when keys are rotated, so that no successor needs old ones. Return if the broker has lost data."""
-        route, runtime = self.spec.name.journal, self._runtime
+        route = self.spec.name.journal
+        runtime = self._runtime
         keys = None
         while True:
-            before, keys = keys, runtime.keyring.epochs.vector(route.addr.tokens, runtime.clock.now_ms())
+            before = keys
+            keys = runtime.keyring.epochs.vector(route.addr.tokens, runtime.clock.now_ms())
             if before not in (None, keys):
                 self._journal.request_snapshot()
                 self._commit_in(0.0)

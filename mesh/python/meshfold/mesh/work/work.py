@@ -85,7 +85,8 @@ class Work:
         self._require_grants()
         self._outboxes = Outputs(durable, self.name, self._outputs, options)
         self._roster = Roster(voters, runtime.name, [spec.name for spec in specs])
-        self._wake, self._settled = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._settled = asyncio.Event()
         self._candidacies: dict[str, Candidacy] = {}
         for spec in specs:
             candidate = Candidate(spec.name.election, electorate, runtime.clock.physical, lease_s)
@@ -188,7 +189,8 @@ class Work:
             await self._withdraw()
 
     async def _take_part(self) -> None:
-        declared, problems = False, self._runtime.problems
+        declared = False
+        problems = self._runtime.problems
         while True:
             self._wake.clear()
             for ended in (job for job in self._campaigns.values() if job.done() and not job.cancelled()):
@@ -231,7 +233,8 @@ class Work:
 
     def _follow_roster(self) -> None:
         for task, one in self._candidacies.items():
-            job, ours = self._campaigns.get(task), self._roster.is_ours(one.spec.name)
+            job = self._campaigns.get(task)
+            ours = self._roster.is_ours(one.spec.name)
             if ours and (job is None or job.cancelled()):
                 job = self._campaigns[task] = self._runtime.loop.create_task(one.run())
                 job.add_done_callback(lambda job: self._wake.set())

@@ -163,7 +163,8 @@ def up(
 def _summary(document: dict[str, Any]) -> list[str]:
     if "stopped" in document:
         return [f"stopped {document['stopped']}"]
-    broker, leader = document["broker"], document["leader"]
+    broker = document["broker"]
+    leader = document["leader"]
     delivered = sum(row["delivered"] for row in document["routes"])
     return [
         f"{len(document['routes'])} routes, {delivered} events delivered, {document['unexplained']} unexplained",

@@ -50,7 +50,8 @@ async def ask_status(node: Any) -> Everyone:
     A leader can change during the wait for a node that does not answer. So after such a wait, the others are asked again.
     """
     found = await node.query("status")
-    answers, silent = dict(found["answers"]), list(found["silent"])
+    answers = dict(found["answers"])
+    silent = list(found["silent"])
 
     async def ask_again(name: str) -> None:
         # A query by name would need a voter to look the name up.

@@ -38,10 +38,12 @@ def _from_file(path: Path) -> dict[str, Any]:
     try:
         lines = [line.decode() for line in path.read_bytes().split(b"\n") if line]
         if (path.parent / "audit.pub").exists():
-            name, key = "packs", (path.parent / "audit.pub").read_bytes()
+            name = "packs"
+            key = (path.parent / "audit.pub").read_bytes()
         else:
             identity = Identity.parse((path.parent / "identity").read_bytes())
-            name, key = identity.name, identity.node_pub
+            name = identity.name
+            key = identity.node_pub
     except (OSError, UnicodeDecodeError, MeshfoldError) as error:
         raise ConfigError(
             f"cannot read {path}: {error}", fix="name an audit.log in the folder of its node", item=str(path)

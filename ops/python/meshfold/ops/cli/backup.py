@@ -59,7 +59,8 @@ def restore(
     from meshfold.mesh.voter.rebuild import MAY_BE_LOST
     from meshfold.ops.deploy.backup import BACKUP_BYTES_MAX, restore_backup
 
-    data, lock = read_named(file, BACKUP_BYTES_MAX, "FILE"), root_lock(passphrase_file, key_file, new=False)
+    data = read_named(file, BACKUP_BYTES_MAX, "FILE")
+    lock = root_lock(passphrase_file, key_file, new=False)
     with as_config_error("restore the backup"):
         found, created = restore_backup(
             data, folder.absolute(), lock, newer_policy=read_policy(policy), dry_run=not yes

@@ -218,7 +218,9 @@ def grant(
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
 
     async def work(node: Any) -> dict[str, Any]:
-        holder, runtime, ids = await key_of(node, chosen, link_node(site)), node.session.runtime, list[str]()
+        holder = await key_of(node, chosen, link_node(site))
+        runtime = node.session.runtime
+        ids = list[str]()
         for capabilities in wanted:
             until_ms = runtime.clock.now_ms() + GRANT_MS
             made = issuer.issue_grant(
@@ -338,7 +340,8 @@ def _verify_lines(document: dict[str, Any]) -> list[str]:
         if not link["routes"]:
             lines.append(f"{link['site']}: no route was carried yet")
         for row in link["routes"]:
-            ours, theirs = row["ours"], row["theirs"]
+            ours = row["ours"]
+            theirs = row["theirs"]
             when = f"as of {utc(theirs['received_ms'])}" if theirs["received_ms"] else "no checkpoint yet"
             lines += [
                 f"{link['site']} {row['direction']} {_lane(row)}: {row['result']}",

@@ -341,7 +341,8 @@ def join(
             item="token",
         )
     settings = load_settings(options={"nats": nats, "creds": str(creds) if creds else None})
-    login, tls = configured_login(settings), configured_tls(settings)
+    login = configured_login(settings)
+    tls = configured_tls(settings)
     joined = asyncio.run(join_mesh(_token_text(token_file), folder, login=login, url=settings.nats, tls=tls))
     identity = joined.enrolment().identity
     emit(

@@ -185,7 +185,8 @@ def clock_check(found: MeshState) -> dict[str, Any]:
     where, worst = max(offsets.items(), key=lambda one: abs(one[1]))
     wrong = f"the clock of {where}"
     if abs(ours) >= WARN_MS:
-        wrong, worst = "this machine's clock", ours
+        wrong = "this machine's clock"
+        worst = ours
         detail = f"this machine's clock is {offset_text(ours)} the voters'"
     elif abs(worst) >= WARN_MS:
         detail = f"this machine's clock is {offset_text(worst)} that of {where}"

@@ -77,7 +77,8 @@ def review(file: Path, modules: list[str] | None, config: Path | None) -> dict[s
         try:
             uses = {} if errors else {info.name: info.use for info in net.actors()}
         except MeshfoldError as error:
-            uses, errors = {}, [error]
+            uses = {}
+            errors = [error]
         warnings = [] if errors else net.check()
     return {
         "network": spec.name,

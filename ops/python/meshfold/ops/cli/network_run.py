@@ -96,7 +96,8 @@ class _Output:
     """Values go to stdout, and reports to stderr."""
 
     def __init__(self, net: Network, as_json: bool) -> None:
-        self._net, self._as_json = net, as_json
+        self._net = net
+        self._as_json = as_json
         self.ended = False
         #: whether an actor has stopped, or events were left at the end
         self.stuck = False
@@ -122,7 +123,8 @@ class _Output:
             sys.stdout.write(line + "\n")
             sys.stdout.flush()
         except OSError as error:
-            self.error, self.ended = error, True
+            self.error = error
+            self.ended = True
 
     def show_reports(self) -> None:
         for event in islice(self._net.events(0), REPORTS_MAX):
@@ -136,7 +138,8 @@ def _watching(net: Network, as_json: bool) -> Generator[None]:
     from meshfold.ops.cli.network_watch import Watch, screen
     from rich.live import Live
 
-    watch, over = Watch(net.name), threading.Event()
+    watch = Watch(net.name)
+    over = threading.Event()
 
     def show() -> None:
         watch.of_graph(net.graph)

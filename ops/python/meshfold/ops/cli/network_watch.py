@@ -90,7 +90,8 @@ class Watch:
         for one in actors:
             new = one["received"] - self._received.get((one["node"], one["actor"]), one["received"])
             one["rate_hz"] = min(max(new, 0), 2**63) / (now - self._at)
-        self._received, self._at = {(one["node"], one["actor"]): one["received"] for one in actors}, now
+        self._received = {(one["node"], one["actor"]): one["received"] for one in actors}
+        self._at = now
         return {"actors": actors, "silent": sorted(set(silent))}
 
 

@@ -118,5 +118,6 @@ async def _join(settings: NodeSettings, folder: Path, wait_s: float) -> None:
             fix="set MESHFOLD_JOIN_TOKEN or name a --token-file; `meshfold invite` makes tokens",
             item="dir",
         )
-    login, tls = configured_login(settings), configured_tls(settings)
+    login = configured_login(settings)
+    tls = configured_tls(settings)
     await join(text, folder, login=login, url=settings.nats, tls=tls, wait_s=wait_s)

@@ -114,7 +114,9 @@ def on_mesh(command: Callable[..., None]) -> Callable[..., None]:
             raise typer.Exit(ExitCode.HOLDS) from None
 
     parameters = [*own, *_shared()]
-    called.__name__, called.__doc__, called.__module__ = command.__name__, command.__doc__, command.__module__
+    called.__name__ = command.__name__
+    called.__doc__ = command.__doc__
+    called.__module__ = command.__module__
     called.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     called.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # typer reads it with inspect
     return called

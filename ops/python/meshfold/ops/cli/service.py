@@ -59,7 +59,8 @@ def install(
     units = {f"{name}.service": node_unit(folder.absolute(), user, options or ())}
     with as_config_error("install the units"):
         if nats_config is not None:
-            config, unit = nats_config.resolve(strict=True), "meshfold-nats.service"
+            config = nats_config.resolve(strict=True)
+            unit = "meshfold-nats.service"
             units[unit] = nats_unit(config, user, nats_name or server_name(config, out / unit))
         if not folder.exists():
             folder.mkdir(mode=0o700, parents=True)

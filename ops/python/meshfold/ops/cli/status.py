@@ -53,7 +53,8 @@ async def _status(node: Any) -> dict[str, Any]:
 def screen_of(document: dict[str, Any], width: int, height: int) -> list[str]:
     """Return the lines for a terminal, broken between words. If they are too many, nodes get only their names. Problems are last."""
     wrapper = textwrap.TextWrapper(width, subsequent_indent="  ", break_on_hyphens=False)
-    lines, nodes = _lines(document), document["nodes"]
+    lines = _lines(document)
+    nodes = document["nodes"]
     if sum(len(wrapper.wrap(line)) for line in lines) >= height:
         lines[1 : 1 + len(nodes)] = [f"nodes ({len(nodes)}): {', '.join(node['name'] for node in nodes)}"]
     return [part for line in lines for part in wrapper.wrap(line)]

@@ -36,7 +36,8 @@ async def inspect_store(node: Any) -> dict[str, Any]:
 
 
 async def _server_config(runtime: Runtime) -> dict[str, Any]:
-    context, inbox = runtime.context, f"_INBOX.{os.urandom(8).hex()}"
+    context = runtime.context
+    inbox = f"_INBOX.{os.urandom(8).hex()}"
     if context.authority_dir is None or context.login is not None:
         return {}
     login = AuthorityFolder.open(context.authority_dir).system_login(inbox, SETTINGS)
@@ -57,7 +58,8 @@ def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[st
     if "error" in store:
         fix = "check that a voter and most of the NATS servers run, or all of them if one has an empty disk"
         return f"not available: {store['error']}", fix if store.get("down") else ""
-    config, fixes = store.get("config", {}), list[str]()
+    config = store.get("config", {})
+    fixes = list[str]()
     replicas = store.get("replicas") or (3 if server.get("cluster") else 1)
     parts = [f"{store['routes']} durable routes and states of tasks survive a crash of the server"]
     if away := store.get("away"):

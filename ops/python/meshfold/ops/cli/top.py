@@ -49,7 +49,8 @@ def rows_of(
         row["latency_ms"] = found["latency_ms"]
         if found.get("credit") is not None:
             row["credit"] = (row["credit"] or 0) + found["credit"]
-        row["lag"], row["behind_s"] = row["pending"], found.get("behind_s", 0.0)
+        row["lag"] = row["pending"]
+        row["behind_s"] = found.get("behind_s", 0.0)
         row["behind_unknown"] = found.get("behind_unknown", False)
         # A reader measures the rate of the whole route, and repeats it for each producer.
         row["rate_hz"] = round(found["rate_hz"], 2)
@@ -122,7 +123,8 @@ class _Watch:
         rows = rows_of(
             flow["routes"], self._vitals, everyone["answers"], max(1e-3, now - self._at), flow["local"]
         )
-        self._vitals, self._at = everyone["answers"], now
+        self._vitals = everyone["answers"]
+        self._at = now
         return {
             "routes": _sorted(rows, self._by),
             "nodes": [

@@ -85,7 +85,8 @@ def tree(document: dict[str, Any]) -> list[str]:
 
 
 def _line(span: dict[str, Any], depth: int, begin: int) -> str:
-    at_ms, took_ms = (span["start_ns"] - begin) / 1e6, (span["end_ns"] - span["start_ns"]) / 1e6
+    at_ms = (span["start_ns"] - begin) / 1e6
+    took_ms = (span["end_ns"] - span["start_ns"]) / 1e6
     notes = [f"{len(span['links'])} linked"] if span["links"] else []
     notes += [span["error"]] if span["error"] else []
     said = f"  ({', '.join(notes)})" if notes else ""

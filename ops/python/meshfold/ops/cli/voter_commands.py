@@ -67,7 +67,8 @@ def _change(
     from meshfold.mesh.voter.voter_admin import VoterAdmin
     from meshfold.ops.cli.issuer_context import issuing_context
 
-    wait_s, chosen = parse_duration(wait, "--wait"), issuing_context(call.context)
+    wait_s = parse_duration(wait, "--wait")
+    chosen = issuing_context(call.context)
     assert chosen.authority_dir is not None
     root = AuthorityFolder.open(chosen.authority_dir).root(_lock(chosen.state_dir, passphrase_file, key_file))
 

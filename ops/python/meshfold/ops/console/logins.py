@@ -24,7 +24,8 @@ class Logins:
         """Return a new session key and replace the token. Return None for any other token than the current one."""
         if _digest(token) != _digest(self.token):
             return None
-        self.token, key = secrets.token_urlsafe(18), secrets.token_urlsafe(32)
+        self.token = secrets.token_urlsafe(18)
+        key = secrets.token_urlsafe(32)
         self._sessions.append(_digest(key))
         return key
 

@@ -47,7 +47,8 @@ class RouteFeed:
         :raises MeshfoldError: as `Bridge.ready`, if the values have to come from the store
         """
         route, options = await find_route(self._node, text)
-        require, graph = self._node.session.runtime.require, self._node.graph
+        require = self._node.session.runtime.require
+        graph = self._node.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
         async with self._reading(route, options) as bridge:

@@ -49,7 +49,8 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
 
     :param on_link: gets the next link whenever one was used
     """
-    logins, survey = Logins(), Survey(node)
+    logins = Logins()
+    survey = Survey(node)
     host, port = listener.getsockname()[:2]
     prefix = f"http://{f'[{host}]' if ':' in host else host}:{port}/#/login/"
     api = Api(node, feeds_of(node, survey), logins, lambda: on_link(prefix + logins.token))

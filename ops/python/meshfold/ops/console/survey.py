@@ -107,7 +107,8 @@ class Survey:
             self._jobs[key].add_done_callback(lambda _: self._jobs.pop(key))
 
     async def _run(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        before, first = self._errors.get(key), "/".join(key) not in self.parts
+        before = self._errors.get(key)
+        first = "/".join(key) not in self.parts
         try:
             await work()
             if self._errors.pop(key, None):  # the node is back
@@ -123,7 +124,8 @@ class Survey:
 
     async def _list_members(self) -> None:
         self._discovery.member_list.subscribe()
-        everyone, voters = await self._discovery.everyone(), self._runtime.voters
+        everyone = await self._discovery.everyone()
+        voters = self._runtime.voters
         members = {one.name: one for one in (*voters, *everyone.living)}
         if everyone.complete:
             self._keep_members(members)
@@ -152,7 +154,8 @@ class Survey:
         self._start((kind, name), partial(self._query, kind, self._members[name]))
 
     async def _query(self, kind: str, member: Identity) -> None:
-        key, begun = f"{kind}/{member.name}", time.monotonic()
+        key = f"{kind}/{member.name}"
+        begun = time.monotonic()
         if answer := await self._kinds[kind](member):
             self.parts[key] = answer | {"at": begun}
         else:

@@ -54,7 +54,8 @@ async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     for r in (*routes_of().values(), PRESSURE):
         node.graph.flow.retain(r, history=HISTORY)
     routes = routes_of()
-    cpu, memory = routes["cpu"], routes["memory"]
+    cpu = routes["cpu"]
+    memory = routes["memory"]
 
     def derive(event: Event[Sample]) -> None:
         other = node.graph.latest(memory)

@@ -260,7 +260,8 @@ class Supervisor:
         document = await self._document(operator)
         # The rows of the edge as a reader are from before it stopped.
         document["routes"] += [row for row in before["routes"] if row["reader"] == "edge"]
-        document["why"], document["trace"] = why, trace
+        document["why"] = why
+        document["trace"] = trace
         return document
 
     async def _causes(self, operator: Node) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -28,7 +28,9 @@ _MARK: Final = re.compile(r",( (m|ma|mar|mark( [0-9a-f]*)?)?)?$")
 
 def render(document: dict[str, Any]) -> Screen:
     """Return the view of a document of `up`. Routes with losses come first."""
-    leader, broker, unexplained = document["leader"], document["broker"], document["unexplained"]
+    leader = document["leader"]
+    broker = document["broker"]
+    unexplained = document["unexplained"]
     leads = f"{leader['node']} of {leader['group']}, term {leader['term']}" if leader["node"] else "unknown"
     notes = [
         Text(f"leader   {leads}"),

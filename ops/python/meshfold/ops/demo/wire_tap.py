@@ -42,7 +42,8 @@ class MessageCounter:
             if end < 0:
                 self._line = (self._line + chunk[at:])[-LINE_BYTES_MAX:]
                 break
-            line, self._line = self._line + chunk[at:end], b""
+            line = self._line + chunk[at:end]
+            self._line = b""
             at = end + 1
             size = line.rsplit(None, 1)[-1] if line.startswith(_CARRIES) else b""
             if size.isdigit():

@@ -35,7 +35,9 @@ from meshfold.security.pack_key import is_pack_key
 __all__ = ("Packs",)
 
 #: In the folder of one pack: the pack itself, its wheels, and the mark that it needs no trusted signature.
-ARCHIVE, SITE, UNSIGNED = "pack.mfpack", "site", "unsigned"
+ARCHIVE = "pack.mfpack"
+SITE = "site"
+UNSIGNED = "unsigned"
 _ID: Final = re.compile(rf"({NAME})@([0-9]+)\.([0-9]+)\.([0-9]+)")
 
 
@@ -229,7 +231,8 @@ class Packs:
         """Write an entry to the audit log of the folder. The log has its own key, because packs need no mesh."""
         keys = self.folder / "keys"
         if not keys.exists():
-            fresh, made = scratch / "keys", NodeKeys.generate()
+            fresh = scratch / "keys"
+            made = NodeKeys.generate()
             fresh.mkdir(mode=0o700)
             made.save(fresh)
             sync_path(fresh)

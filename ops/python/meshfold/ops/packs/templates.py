@@ -131,9 +131,11 @@ def check_declaration(pack: Pack, name: str, made: Blueprint | NetworkTemplate) 
 
     :raises PackRefused: if it has others
     """
-    declared, found = pack.manifest.templates[name], describe(pack, name, made)
+    declared = pack.manifest.templates[name]
+    found = describe(pack, name, made)
     for part in ("inputs", "outputs", "parameters", "effects"):
-        said, real = sorted(getattr(declared, part)), sorted(getattr(found, part))
+        said = sorted(getattr(declared, part))
+        real = sorted(getattr(found, part))
         if said != real:
             raise PackRefused(
                 f"{pack.id}/{name} has the {part} {real}, but its manifest declares {said}",

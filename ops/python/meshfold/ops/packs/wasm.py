@@ -96,7 +96,8 @@ class _Function:
                 for name in self._imports
             ]
             exports = wasmtime.Instance(store, self._module, imports).exports(store)
-            memory, function = exports["memory"], exports[self.name]
+            memory = exports["memory"]
+            function = exports[self.name]
             assert isinstance(memory, wasmtime.Memory)
             assert isinstance(function, wasmtime.Func)
             # Each column gets new pages, so the module needs no allocator.

@@ -26,7 +26,8 @@ _OWN: Final = ("content-length", "transfer-encoding", "connection", "host")
 
 def body_of(event: Event[Any]) -> tuple[bytes, str]:
     """Return the value of an event as bytes, and their content type. What is neither bytes nor a text is JSON."""
-    value, schema = event.value, event.route.schema
+    value = event.value
+    schema = event.route.schema
     if isinstance(value, bytes):
         return value, "application/octet-stream"
     if isinstance(value, str):

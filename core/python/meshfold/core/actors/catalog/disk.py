@@ -33,7 +33,8 @@ def _folder_of(path: Path, *, make: bool = False) -> Generator[int]:
                 with contextlib.suppress(FileExistsError):
                     os.mkdir(name, dir_fd=folder)
                 _sync(folder)
-            parent, folder = folder, os.open(name, _PASS, dir_fd=folder)
+            parent = folder
+            folder = os.open(name, _PASS, dir_fd=folder)
             os.close(parent)
         yield folder
     finally:
@@ -92,7 +93,8 @@ def _roll_back(folder: int, name: str, target: int) -> None:
     with contextlib.suppress(FileNotFoundError):
         with os.fdopen(_open(folder, _journal_of(name), os.O_RDONLY), "rb") as journal:
             size = journal.seek(-_OFFSET_BYTES, os.SEEK_END)
-            begin, end = int.from_bytes(journal.read()), os.fstat(target).st_size
+            begin = int.from_bytes(journal.read())
+            end = os.fstat(target).st_size
             journal.seek(0)
             parts = (os.pread(target, _PART_BYTES, at) for at in range(begin, end, _PART_BYTES))
             if begin < end < begin + size and all(part == journal.read(len(part)) for part in parts):
@@ -105,7 +107,8 @@ class Draft:
     """A temporary file beside its target. The target changes only in `replace` and `append`. All methods raise `OSError`."""
 
     def __init__(self, target: Path, *, make_folders: bool) -> None:
-        self.target, self._name = target, f".meshfold-{os.urandom(8).hex()}.tmp"
+        self.target = target
+        self._name = f".meshfold-{os.urandom(8).hex()}.tmp"
         with contextlib.ExitStack() as stack:
             self._folder = stack.enter_context(_folder_of(target, make=make_folders))
             opened = _open(self._folder, self._name, os.O_RDWR | os.O_CREAT | os.O_EXCL)
@@ -123,7 +126,9 @@ class Draft:
     def append(self) -> int:
         """Add the draft to the target, on disk. Return the size of the target. After an error, it has its old size."""
         with _whole(self._folder, self.target.name) as target:
-            size, before, done = self.file.tell(), os.fstat(target).st_size, 0
+            size = self.file.tell()
+            before = os.fstat(target).st_size
+            done = 0
             self.file.write(before.to_bytes(_OFFSET_BYTES))
             self._rename(_journal_of(self.target.name))
             try:

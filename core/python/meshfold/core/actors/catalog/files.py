@@ -63,7 +63,8 @@ class ReadFile(Actor):
         given: object = tick[self.path] if tick.port == "path" else self.config.path
         if not isinstance(given, str):
             return tick.fail("there is no path: set the parameter, or send a text to the input path")
-        path, most = (self.effects or Effects()).check_path(given), self.config.bytes_max
+        path = (self.effects or Effects()).check_path(given)
+        most = self.config.bytes_max
         content_type = mimetypes.guess_type(path.as_uri())[0] or "application/octet-stream"
         wired = self.wiring.connected
         with open_to_read(path) as file:

@@ -85,7 +85,8 @@ class HttpRequest(Actor):
         if tick.port == "headers":
             tick.state.headers = headers_to_send(tick[self.headers])
             return tick.done()
-        body, headers = None, self.config.headers | tick.state.headers
+        body = None
+        headers = self.config.headers | tick.state.headers
         if self.config.method not in ("GET", "HEAD"):
             body, content_type = body_of(tick.event(self.body))
             headers = {"content-type": content_type, "idempotency-key": tick.id, **headers}
@@ -104,8 +105,10 @@ class HttpRequest(Actor):
         return ssl.create_default_context()
 
     def _exchange(self, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
-        config, end = self.config, time.monotonic() + self.config.timeout
-        (host, port), url = (self.effects or Effects()).check_url(config.url), urlsplit(config.url)
+        config = self.config
+        end = time.monotonic() + self.config.timeout
+        (host, port) = (self.effects or Effects()).check_url(config.url)
+        url = urlsplit(config.url)
         target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe="%/?:@!$&'()*+,;=[]")
         connect = (
             functools.partial(HTTPSConnection, context=self._tls) if url.scheme == "https" else HTTPConnection
@@ -180,7 +183,8 @@ class HttpListen(Actor):
 
     def stop(self) -> None:
         """Stop listening."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is not None:
             server.close()
 

@@ -98,7 +98,9 @@ class Server(socketserver.ThreadingTCPServer):
     ) -> None:
         self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         super().__init__(address, _Handler)
-        self.config, self._exchanges, self._send = config, exchanges, send
+        self.config = config
+        self._exchanges = exchanges
+        self._send = send
         #: when each connection is cut, on the monotonic clock
         self.deadlines: dict[Any, float] = {}
         self._asked: set[str] = set()
@@ -207,8 +209,10 @@ class _Handler(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = _respond
 
     def _response(self) -> Response:
-        config, target = self._server.config, urlsplit(self.path)
-        path, headers = unquote(target.path), read_headers(self.headers)
+        config = self._server.config
+        target = urlsplit(self.path)
+        path = unquote(target.path)
+        headers = read_headers(self.headers)
         if config.path not in (None, path):
             return Response(HTTPStatus.NOT_FOUND)
         if config.methods is not None and self.command not in config.methods:
@@ -219,10 +223,8 @@ class _Handler(BaseHTTPRequestHandler):
         # The end of a connection that was cut looks like the end of the headers.
         if self._server.deadlines[self.request] < time.monotonic():
             return Response(HTTPStatus.REQUEST_TIMEOUT)
-        query, body = (
-            dict(parse_qsl(target.query, keep_blank_values=True)),
-            read_body(data, self.headers, strict=True),
-        )
+        query = dict(parse_qsl(target.query, keep_blank_values=True))
+        body = read_body(data, self.headers, strict=True)
         self._allow(config.timeout)
         return self._server.ask(
             {"method": self.command, "path": path, "query": query, "headers": headers, "body": body}

@@ -78,7 +78,8 @@ class _Template(NativeActor):
             raise WiringError(str(error), fix="use values of JSON", item="parameters") from None
         if self._program.wait == "any":
             self.optional_inputs = tuple(self._inputs)[0 if self._program.unwired else 1 :]
-        self.wait, self.cuts_cycles = self._program.wait, self._program.window is not None
+        self.wait = self._program.wait
+        self.cuts_cycles = self._program.window is not None
         capacity = self._program.window or CAPACITY_EVENTS
         return {
             **{port: In(port_type(port, word), capacity=capacity) for port, word in self._inputs.items()},
@@ -126,7 +127,8 @@ class _Template(NativeActor):
         return {port: Var(port, default=result) for port in numbers}
 
     def native(self) -> Native:
-        routes, program = self.wiring.routes, self._program
+        routes = self.wiring.routes
+        program = self._program
         schemas = {port: routes[port].schema for port in (*self._inputs, *self._outputs)}
         if program.on_floats is not None and [schema.kind for schema in schemas.values()] == [
             "float",

@@ -146,7 +146,8 @@ def absolute() -> Program:
 @native("in num", "out num", min=0, max=100)
 def clamp(min_: Number | None = None, max_: Number | None = None) -> Program:
     """Limits a number to the range from `min` to `max`. Either can be left out. NaN stays NaN."""
-    low, high = -math.inf if min_ is None else min_, math.inf if max_ is None else max_
+    low = -math.inf if min_ is None else min_
+    high = math.inf if max_ is None else max_
     require(low <= high, f"there is no range from {low} to {high}", "use a min that is not above max")
     return formulas(
         if_else(value < low, low, if_else(value > high, high, value)), outputs={"out": _type_with(min_, max_)}

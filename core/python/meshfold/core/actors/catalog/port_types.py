@@ -64,7 +64,8 @@ def check_schema(port: str, word: str, schema: Schema[Any]) -> None:
 
     :raises SchemaMismatch: if no value of the schema fits the port
     """
-    declared, taken = _shape(schema).get("type"), values_taken(word)
+    declared = _shape(schema).get("type")
+    taken = values_taken(word)
     found = "stream" if schema.id == FRAMES.id else declared
     if taken and isinstance(found, str) and _JSON_TYPES.get(found, found) not in taken:
         raise SchemaMismatch(

@@ -190,7 +190,8 @@ class Design:
 
     def replace(self, name: str, use: Use) -> None:
         """Put another actor in the place of one. It takes over the state and the events that wait."""
-        before, made = _members(name, self._actors[name][1]), self._make(name, use)
+        before = _members(name, self._actors[name][1])
+        made = self._make(name, use)
         for full, member in _members(name, made).items():
             member.key = before.get(full, member).key
         self._actors[name] = (use, made)
@@ -233,7 +234,8 @@ class Design:
         self._initial = [
             structs.replace(event, port=port(event.port)) for event in self._initial if port(event.port)
         ]
-        self._parameters, self._groups = lists(self._parameters), lists(self._groups)
+        self._parameters = lists(self._parameters)
+        self._groups = lists(self._groups)
         self._notes = {
             new(about) if new(about) in self._actors else about: text
             for about, text in self._notes.items()
@@ -243,7 +245,8 @@ class Design:
 
     def _rebuild(self) -> None:
         """Make the topology from the declarations. Generic ports whose routes are in use keep their schemas."""
-        old, new = self.topology, Topology(self.name)
+        old = self.topology
+        new = Topology(self.name)
         for name, (_, made) in self._actors.items():
             _place(new, name, made)
         new.aliases.update({name: new.find(port) for name, port in self._exposed.items()})
@@ -275,7 +278,8 @@ class Design:
     def _make(self, name: str, use: Use) -> Member | Design:
         if not isinstance(use.source, Design):
             return make_member(name, use.source, use.spec, use.types, self._effects)
-        inner, outer = use.source, use.spec
+        inner = use.source
+        outer = use.spec
         if (outer.run, outer.workers, outer.parallel, outer.deadline) != (None, 1, 1, None):
             raise WiringError(f"{name} is a network", fix="say how each of its actors runs", item=name)
         settings: dict[str, dict[str, Any]] = {}

@@ -85,7 +85,8 @@ class Generics:
 
         :raises SchemaMismatch: if they cannot have one
         """
-        start, end = self._group(source), self._group(sink)
+        start = self._group(source)
+        end = self._group(sink)
         both = _Group([], start.variables | end.variables, start.schema or end.schema)
         if both.default() is None or (end.schema is not None and not both.takes(end.schema)):
             raise SchemaMismatch(
@@ -97,7 +98,8 @@ class Generics:
             )
         if start is not end:
             small, large = sorted((start, end), key=lambda group: len(group.ports))
-            large.variables, large.schema = both.variables, both.schema
+            large.variables = both.variables
+            large.schema = both.schema
             large.ports += small.ports
             self._ports.update(dict.fromkeys(small.ports, large))
 
@@ -114,7 +116,8 @@ class Generics:
             return self.known(port) or chosen.get(self._group(port))
 
         def settle(port: str, inferred: Schema[Any] | Var | None) -> Schema[Any]:
-            schema, group = settled(port), self._group(port)
+            schema = settled(port)
+            group = self._group(port)
             if isinstance(inferred, Var):
                 preferred = schema_of(inferred)
                 inferred = preferred if schema is None and group.takes(preferred) else None

@@ -84,7 +84,10 @@ class Member:
         if self.given or old.defines("ports"):
             return old
         new = type(old)()
-        new.config, new.effects, new.wiring, new.added_as = old.config, old.effects, old.wiring, old.added_as
+        new.config = old.config
+        new.effects = old.effects
+        new.wiring = old.wiring
+        new.added_as = old.added_as
         return new
 
 
@@ -96,7 +99,8 @@ def make_member(
     :raises WiringError: if it, its settings, its state or the way to run it is not valid
     """
     actor = _instance(source, name)
-    actor.config, actor.effects = _config(actor, name, spec.config), effects
+    actor.config = _config(actor, name, spec.config)
+    actor.effects = effects
     try:
         ports = dict(actor.ports())
     except WiringError as error:
@@ -226,7 +230,9 @@ def _check_run(name: str, member: Member, awaits: bool) -> None:
         if wrong:
             raise WiringError(f"{name} {what}", fix=fix, item=name)
 
-    spec, run, actor = member.spec, member.run, member.actor
+    spec = member.spec
+    run = member.run
+    actor = member.actor
     refuse(
         spec.run not in (None, *get_args(Run)),
         f"cannot have run={spec.run!r}",

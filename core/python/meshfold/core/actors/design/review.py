@@ -17,7 +17,8 @@ __all__ = ("warnings",)
 
 def warnings(topology: Topology) -> Iterator[str]:
     """Yield the warnings of `Network.check`."""
-    wired, members = topology.wired(), topology.members
+    wired = topology.wired()
+    members = topology.members
     for name, member in members.items():
         if len(members) > 1 and wired.isdisjoint(f"{name}.{own}" for own in member.ports):
             yield f"{name} is connected to nothing"

@@ -52,7 +52,8 @@ class Topology:
                 self.routes[f"{name}.{own}"] = made
             else:
                 self.routes.pop(f"{name}.{own}", None)
-        self.members[name], self._schemas = member, None
+        self.members[name] = member
+        self._schemas = None
 
     def find(self, port: str, kind: type[In[Any] | Out[Any]] | None = None) -> str:
         """Return the full name of a port, which may be given by an exposed name.
@@ -74,7 +75,8 @@ class Topology:
 
     def connect(self, given: ConnectionSpec) -> None:
         """Add a connection. Raises the errors of `Network.connect`."""
-        source, sink = self.find(given.source, Out), self.find(given.sink, In)
+        source = self.find(given.source, Out)
+        sink = self.find(given.sink, In)
         if (source, sink) in self.connections:
             raise WiringError(f"{source} is already connected to {sink}", fix="connect them once", item=sink)
         new = msgspec.structs.replace(given, source=source, sink=sink)
@@ -87,15 +89,18 @@ class Topology:
             new, lambda link: not link.lossy and not link.durable, "in which all could wait for credit"
         )
         self.generics.join(source, sink)
-        self.connections[source, sink], self._schemas = new, None
+        self.connections[source, sink] = new
+        self._schemas = None
         self._leaving.setdefault(actor_of(source), []).append(new)
         self._fed.add(actor_of(sink))
 
     def _refuse_cycle(self, new: ConnectionSpec, counts: Callable[[ConnectionSpec], bool], why: str) -> None:
-        first, last = actor_of(new.sink), actor_of(new.source)
+        first = actor_of(new.sink)
+        last = actor_of(new.source)
         if not counts(new) or (last not in self._fed and first != last):
             return
-        before, following = {first: last}, deque([first])
+        before = {first: last}
+        following = deque([first])
         while following and last not in before:
             at = following.popleft()
             for reader in (actor_of(link.sink) for link in self._leaving.get(at, ()) if counts(link)):

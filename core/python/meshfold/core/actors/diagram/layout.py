@@ -38,7 +38,8 @@ def arrange(heights: Mapping[str, int], lines: Sequence[tuple[str, int, str, int
         last: tuple[Hashable, int] = (source, leaves)
         for crossed in range(column[source] + 1, column[sink]):
             members[crossed].append(((number, crossed), 0))
-            before[number, crossed], last = [last], ((number, crossed), 0)
+            before[number, crossed] = [last]
+            last = ((number, crossed), 0)
         if column[source] < column[sink]:
             before.setdefault(sink, []).append((last[0], last[1] - enters))
     top: dict[Hashable, int] = {}

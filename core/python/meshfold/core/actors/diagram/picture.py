@@ -55,7 +55,8 @@ class Picture:
 
     def describe(self, line: Line) -> str:
         """Return a line as text."""
-        source, sink = self.boxes[line.source], self.boxes[line.sink]
+        source = self.boxes[line.source]
+        sink = self.boxes[line.sink]
         kind = source.outputs.get(line.output) or sink.inputs[line.input]
         ends = (f"{source.title}.{line.output}", f"{sink.title}.{line.input}")
         return f"{' -> '.join(end.rstrip('.') for end in ends)} ({', '.join((kind, *line.marks))})"
@@ -82,7 +83,8 @@ def picture_of(
         if name in boxes:
             return name, own
         key, _, shown = outer.get(port, port).partition(".")
-        info, box = infos[name], boxes[key]
+        info = infos[name]
+        box = boxes[key]
         (box.inputs if own in info.inputs else box.outputs)[shown] = {**info.inputs, **info.outputs}[own].name
         return key, shown
 
@@ -115,7 +117,8 @@ def _boxes(spec: NetworkSpec, actors: Sequence[ActorInfo], expand: bool) -> dict
     boxes: dict[str, Box] = {}
     for info in actors:
         top, inside, _ = info.name.partition(".")
-        declared, group = spec.actors[top], groups.get(top, "")
+        declared = spec.actors[top]
+        group = groups.get(top, "")
         if inside and not expand:
             boxes[top] = Box(top, _details(declared.use or "network", declared.on, group), group)
             continue

@@ -12,9 +12,14 @@ from meshfold.core.actors.diagram.picture import Box, Line, Picture
 __all__ = ("svg",)
 
 #: In pixels. The font has a fixed width, so that the size of a text is known.
-CHARACTER, ROW, PADDING, GAP, MARGIN = 7, 17, 10, 44, 16
+CHARACTER = 7
+ROW = 17
+PADDING = 10
+GAP = 44
+MARGIN = 16
 CHARACTERS_MAX: Final = 30
-INK, FAINT = "#1f2937", "#5b6472"
+INK = "#1f2937"
+FAINT = "#5b6472"
 #: The first is for actors outside groups.
 FILLS: Final = ("#eef3fc", "#fdf3e1", "#e7f5ec", "#f6ebf8", "#fdecea", "#e3f5f7")
 
@@ -53,7 +58,8 @@ class _Drawing:
         for note in picture.notes:
             self._bottom += ROW + 4
             parts.append(_text(0, self._bottom, note, f'fill="{FAINT}"', width // CHARACTER))
-        width, height = width + 2 * MARGIN, self._bottom + 2 * MARGIN
+        width = width + 2 * MARGIN
+        height = self._bottom + 2 * MARGIN
         return (
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
             f'font-family="ui-monospace,Menlo,Consolas,monospace" font-size="11.5" role="img">'
@@ -64,12 +70,15 @@ class _Drawing:
         )
 
     def _line(self, number: int, line: Line) -> str:
-        top, column = self._layout.top, self._layout.column
+        top = self._layout.top
+        column = self._layout.column
         source, leaves, sink, enters = self._ends[number]
-        x, y = self._left[column[source] + 1] - GAP, top[source] + leaves
+        x = self._left[column[source] + 1] - GAP
+        y = top[source] + leaves
         path = f"M{x},{y}"
         for at in range(column[source] + 1, column[sink] + 1):
-            x, to = self._left[at], top[sink] + enters if at == column[sink] else top[number, at]
+            x = self._left[at]
+            to = top[sink] + enters if at == column[sink] else top[number, at]
             path += f" H{x - GAP} C{x - GAP // 2},{y} {x - GAP // 2},{to} {x},{to}"
             y = to
         if column[sink] <= column[source]:

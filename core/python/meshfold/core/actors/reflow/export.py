@@ -81,7 +81,8 @@ def untagged(message: Any, where: str) -> Any:
     """
     if not isinstance(message, dict) or not message.keys() <= {"type", "data"}:
         return message
-    tag, data = str(message.get("type")), message.get("data")
+    tag = str(message.get("type"))
+    data = message.get("data")
     if tag in ("Encoded", "Stream", "StreamHandle", "RemoteReference", "NetworkEvent"):
         raise WiringError(f"{where}: a message of the type {tag} has no equivalent", item=where)
     if tag == "Flow":

@@ -45,7 +45,8 @@ def _lengths(settings: Settings) -> list[int]:
 
 def _point(settings: Settings) -> str:
     width, height, depth = _lengths(settings)
-    spacing, centred = settings.get("spacing", float, 1.0), settings.get("center", bool, True)
+    spacing = settings.get("spacing", float, 1.0)
+    centred = settings.get("center", bool, True)
     axes = [("x", "column", width), ("y", f"row % {height}", height), ("z", f"row // {height}", depth)]
     fields = (
         f"'{axis}': {index} * {spacing} - {(length - 1) * spacing / 2 if centred else 0}, 'i{axis}': {index}"

@@ -72,7 +72,8 @@ class Importer:
 
         :raises WiringError: unless `partial`, if something has no equivalent
         """
-        export, design = self._export, self._design
+        export = self._export
+        design = self._design
         for end, is_input in self._ends():
             self._used.setdefault((end.node_id, is_input), {})[self._fold(_plain(end.port))] = None
         for key, process in export.processes.items():
@@ -138,7 +139,8 @@ class Importer:
         component = COMPONENTS.get(old.removeprefix("tpl_")) if old.startswith("tpl_") else None
         if component is None:
             raise no_equivalent("the component")
-        config, adapters = component.parameters(settings), component.adapters(settings)
+        config = component.parameters(settings)
+        adapters = component.adapters(settings)
         if (
             "error_port" in config
             or component.template in ("http_request", "rules")
@@ -210,10 +212,12 @@ class Importer:
         """Return the full name of the port for one of reflow."""
         if end.node_id not in self._names:
             raise unknown("process", end.node_id, islice(self._names, 100))
-        name, old = self._names[end.node_id], self._fold(end.port)
+        name = self._names[end.node_id]
+        old = self._fold(end.port)
         if not is_input and (name, old) in self._adapters:
             return self._adapt(name, old)
-        member, component = self._design.topology.members[name], self._components.get(name)
+        member = self._design.topology.members[name]
+        component = self._components.get(name)
         ports = {self._fold(own): own for own in (member.inputs if is_input else member.outputs)}
         candidates = [
             component.port(old) if component else _plain(old),
@@ -240,10 +244,8 @@ class Importer:
     def _types(self) -> dict[str, dict[str, dict[str, Any]]]:
         """Return the types of generic ports by actor. Ports of reflow take any value, so JSON is used if inference fails."""
         topology = self._design.topology
-        generics, members = (
-            topology.generics,
-            [(name, topology.members[name]) for name in topology.in_order()],
-        )
+        generics = topology.generics
+        members = [(name, topology.members[name]) for name in topology.in_order()]
         with contextlib.suppress(SchemaMismatch, EncodeError):
             schemas = generics.choose(members)
             for event in self._initial:
@@ -260,7 +262,9 @@ class Importer:
                     generics.fix(port, schema_of(kind))
                     name, _, own = port.partition(".")
                     types.setdefault(name, {})[own] = schema_of(kind).descriptor()
-        schemas, events, self._initial = generics.choose(members), self._initial, []
+        schemas = generics.choose(members)
+        events = self._initial
+        self._initial = []
         for event in events:
             with self._trying(f"initial event -> {event.port}"):
                 _check_value(event, schemas[event.port])

@@ -53,10 +53,8 @@ def _branch(settings: Settings) -> Parameters:
     rules: Rules | None = settings.get("decisionRules", Rules)
     if rules is not None:
         return {"when": f" {rules.combine} ".join(f"({text})" for text in rules.conditions()) or "False"}
-    operator, field = (
-        settings.get("condition_type", str, "equals"),
-        settings.get("condition_field field", str),
-    )
+    operator = settings.get("condition_type", str, "equals")
+    field = settings.get("condition_field field", str)
     return {"when": Rule(operator, field, settings.get("condition_value value")).text()}
 
 
@@ -70,7 +68,8 @@ def _switch(settings: Settings) -> Parameters:
 
 
 def _within(settings: Settings) -> Parameters:
-    point, centre = settings.get("source", str, "s2"), settings.get("target", str, "s0")
+    point = settings.get("source", str, "s2")
+    centre = settings.get("target", str, "s0")
     return {
         "point": [f"{point}_x", f"{point}_y"],
         "centre": [f"{centre}_x", f"{centre}_y"],

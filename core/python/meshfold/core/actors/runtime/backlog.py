@@ -35,7 +35,8 @@ class Backlog:
     """Each input gets its values in order. One without room does not delay the others, whose values it may need first."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._graph = host, host.graph
+        self._host = host
+        self._graph = host.graph
         #: the actor and the route of each input that runs here
         self.inputs: dict[Slot, tuple[str, Route[Any]]] = {}
         #: whether the network runs, so that waiting for room makes sense
@@ -125,7 +126,8 @@ class Backlog:
         lost: list[NetworkEvent] = []
         with self._lock:
             for slot, queue in [*self._waiting.items()]:
-                old, new = self.inputs.get(slot), inputs.get(slot)
+                old = self.inputs.get(slot)
+                new = inputs.get(slot)
                 kept = new is not None and (old is None or old[1].schema.id == new[1].schema.id)
                 for number, data in queue if not kept or old not in (None, new) else ():
                     self._note(number, (slot, data) if kept else None)
@@ -135,7 +137,9 @@ class Backlog:
                     lost.append(
                         NetworkEvent(kind="dropped", actor=old[0] if old else "", port=slot[1], error=what)
                     )
-            self.inputs, self._open, self._last = inputs, True, math.inf
+            self.inputs = inputs
+            self._open = True
+            self._last = math.inf
         for event in lost:
             self._host.reports.add(event)
 
@@ -152,7 +156,8 @@ class Backlog:
     def changes(self) -> dict[int, tuple[Slot, bytes] | None]:
         """Return the values that came (or, as None, left) since the last call, by number."""
         with self._lock:
-            changes, self._changes = self._changes, {}
+            changes = self._changes
+            self._changes = {}
             return changes
 
     def _note(self, number: int, entry: tuple[Slot, bytes] | None) -> None:
@@ -188,13 +193,15 @@ class Backlog:
     def _heads(self) -> list[tuple[int, Slot]] | None:
         """Return the oldest number of each input. If nothing has changed since the last call, end the delivery."""
         with self._lock:
-            self._delivering, self._again = self._again and self._open, False
+            self._delivering = self._again and self._open
+            self._again = False
             if not self._delivering:
                 return None
             return sorted((queue[0][0], slot) for slot, queue in self._waiting.items() if slot in self.inputs)
 
     def _send(self, slot: Slot) -> bool:
-        (actor, r), queue = self.inputs[slot], self._waiting[slot]
+        (actor, r) = self.inputs[slot]
+        queue = self._waiting[slot]
         try:
             if queue[0][0] > self._last or not room_for(self._graph, r):
                 return False

@@ -52,7 +52,8 @@ class _ChildStep(Step):
 
     def answer(self, packed: bytes) -> bool:
         """Run a tick and send its results. Return whether it succeeded."""
-        tick, error = self.unpack(packed), None
+        tick = self.unpack(packed)
+        error = None
         try:
             getattr(self.actor, tick.method)(tick)
         except Exception as raised:  # noqa: BLE001 - the parent applies the policy
@@ -77,7 +78,8 @@ def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent
         try:
             actor = pickle.loads(pickled)
             step = _ChildStep(None, name, actor, actor.ports())
-            step.pipe, step.concurrent = pipe, concurrent
+            step.pipe = pipe
+            step.concurrent = concurrent
             step.memory = Memory(getattr(actor, "State", type(None))(), {}).loaded(memory, name)
         except Exception as error:  # noqa: BLE001 - the parent raises it
             pipe.recv()

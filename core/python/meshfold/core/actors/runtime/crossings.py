@@ -22,7 +22,8 @@ def crossings(topology: Topology, here: Container[str], streams: StreamPorts) ->
     :raises WiringError: if only one end of a connection is placed
     """
     for link in topology.connections.values():
-        start, end = actor_of(link.source), actor_of(link.sink)
+        start = actor_of(link.source)
+        end = actor_of(link.sink)
         if (topology.members[start].spec.on is None) != (topology.members[end].spec.on is None):
             raise WiringError(
                 f"only one end of {link.source} -> {link.sink} is placed on a node",

@@ -37,10 +37,13 @@ class _Shape(NamedTuple):
 
 def describe_inbox(name: str, member: Member, routes: Mapping[str, Route[Any]], step: Step) -> str:
     """Return the description as JSON. It refers to the routes in the order of `member.ports`."""
-    wait, key, known = member.actor.wait, None, [(own, routes[own].schema.id) for own in member.ports]
+    wait = member.actor.wait
+    key = None
+    known = [(own, routes[own].schema.id) for own in member.ports]
     count = len(member.inputs)
     if isinstance(wait, ByKey):
-        rule, key = "by_key", spec_text(name, {"form": wait.key.form})
+        rule = "by_key"
+        key = spec_text(name, {"form": wait.key.form})
     else:
         rule = wait if count > 1 else "any"
     shape = _Shape(

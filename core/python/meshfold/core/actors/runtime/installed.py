@@ -83,13 +83,17 @@ class InstalledActor(Closing):
     )
 
     def __init__(self, host: Host, name: str, member: Member, wiring: Wiring) -> None:
-        self._host, self.name, self.member, self.wiring = host, name, member, wiring
+        self._host = host
+        self.name = name
+        self.member = member
+        self.wiring = wiring
         self.step: LocalStep | None = None
         self.worker: Worker | None = None
         self._supervisor: TemplateSupervisor | None = None
         #: the state that it began with, and the one that this was made from
         self._began = (member.memory, member.memory)
-        self.number, self._form = _NO_OPERATOR, ""
+        self.number = _NO_OPERATOR
+        self._form = ""
         member.actor.wiring = wiring
 
     def start_early(self, memory: Memory | None) -> None:
@@ -124,7 +128,9 @@ class InstalledActor(Closing):
         :param saved: what it continues with
         :raises WiringError: if it would close a cycle, or cannot take the events that wait; nothing was installed
         """
-        host, name, member = self._host, self.name, self.member
+        host = self._host
+        name = self.name
+        member = self.member
         self._continue_with(None if saved is None else saved.memory)
         if isinstance(member.actor, NativeActor):
             native = member.actor.native()
@@ -135,10 +141,12 @@ class InstalledActor(Closing):
             self.number = self._install_stages(native)
         elif (function := self._plain_function(saved)) is not None:
             stage = Stage("foreign", {"way": "map"}, function=function)
-            self.number, self._form = self._install_stages(Native([stage], *member.ports)), "function"
+            self.number = self._install_stages(Native([stage], *member.ports))
+            self._form = "function"
         else:
             step = self.step or self._make_step(queued=saved is not None and saved.queued)
-            self.number, self._form = self._install_step(step), _INBOX
+            self.number = self._install_step(step)
+            self._form = _INBOX
         try:
             if saved is not None:
                 self._load(saved)
@@ -157,25 +165,28 @@ class InstalledActor(Closing):
 
     def _make_step(self, *, queued: bool) -> LocalStep:
         """Make the step and, unless each tick can run in the turn of its events, the worker."""
-        host, member = self._host, self.member
+        host = self._host
+        member = self.member
         kind = StreamStep if member.streams else LocalStep
         self.step = step = kind(host.graph, self.name, member.actor, member.ports, host.reports)
         if isinstance(step, StreamStep):
             step.streams = host.streams
-        step.memory, step.waits, step.concurrent = (
-            self._began[0],
-            member.run != "inline",
-            member.concurrency > 1,
-        )
+        step.memory = self._began[0]
+        step.waits = member.run != "inline"
+        step.concurrent = member.concurrency > 1
         if host.changed is not None:
-            step.stored, step.changed = True, host.changed
+            step.stored = True
+            step.changed = host.changed
         plain = member.policies == [Skip()] and not any(map(member.actor.defines, HOOKS[1:]))
         if step.waits or step.stored or not plain or queued:
-            step.queued, self.worker = True, _worker_class(member.run)(step, member)
+            step.queued = True
+            self.worker = _worker_class(member.run)(step, member)
         return step
 
     def _install_step(self, step: LocalStep) -> int:
-        host, member, routes = self._host, self.member, self.wiring.routes
+        host = self._host
+        member = self.member
+        routes = self.wiring.routes
         if isinstance(step, StreamStep):
             opened = (own for own, port in member.inputs.items() if port.streams)
             routes = {**routes, **{own: host.streams.opened(f"{self.name}.{own}") for own in opened}}
@@ -188,7 +199,8 @@ class InstalledActor(Closing):
         return step.number
 
     def _install_stages(self, native: Native) -> int:
-        plan, routes = EngineSpec(), self.wiring.routes
+        plan = EngineSpec()
+        routes = self.wiring.routes
         if native.source is not None:
             plan.inputs.append({"route": plan.place(routes[native.source])})
         for stage in native.stages:

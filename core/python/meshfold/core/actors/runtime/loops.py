@@ -94,7 +94,8 @@ class LoopWorker(Worker):
                 await _finish(getattr(self._step.actor, tick.method)(tick))
         except BaseException as raised:  # noqa: BLE001 - the policy decides
             error = raised
-        ending, end = tick.end(error), limit.when()
+        ending = tick.end(error)
+        end = limit.when()
         if self._given_up:
             return
         overdue = limit.expired() or (end is not None and asyncio.get_running_loop().time() > end)
@@ -111,7 +112,8 @@ class LoopWorker(Worker):
             raise
 
     async def _aend_life(self) -> None:
-        alive, self._alive = self._alive, False
+        alive = self._alive
+        self._alive = False
         try:
             if alive:
                 await _finish(self._step.actor.stop())

@@ -209,7 +209,8 @@ class ProcessWorker(ThreadWorker):
 
     def _run(self, seat: Seat, rest: list[Tick[Any]]) -> None:
         """Run the ticks of a thread, up to the first that fails. The others go back to the inbox."""
-        failure, lost = None, False
+        failure = None
+        lost = False
         self._busy.add(seat)
         try:
             child = self._child(seat)
@@ -217,7 +218,8 @@ class ProcessWorker(ThreadWorker):
             while rest and failure is None:
                 failure = self._settle_ended(child, rest)
         except Exception as error:  # noqa: BLE001 - whatever went wrong, the process is replaced
-            failure, lost = reason_of(error), True
+            failure = reason_of(error)
+            lost = True
             if seat in self._children:
                 self._children[seat].kill()
         self._busy.remove(seat)
@@ -235,7 +237,8 @@ class ProcessWorker(ThreadWorker):
 
         Settled ticks are removed from `rest`. If the next one has failed, return the reason.
         """
-        count, done = 0, Ending()
+        count = 0
+        done = Ending()
         try:
             while (ending := child.wait(rest[count], self._member.spec.deadline)) == done:
                 count += 1

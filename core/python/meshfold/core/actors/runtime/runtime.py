@@ -69,7 +69,8 @@ class Runtime:
         self, graph: Graph, name: str, keyspace: Keyspace | None, placement: Placement | None
     ) -> None:
         bell = threading.Event()
-        self._graph, self._placement = graph, placement
+        self._graph = graph
+        self._placement = placement
         self.reports = Reports(graph, name)
         self._host = Host(
             graph, name, self.reports, None if keyspace is None else bell.set, StreamPorts(graph, name)
@@ -104,7 +105,8 @@ class Runtime:
 
     def require_outside(self) -> None:
         """Raise `WiringError` if this thread cannot wait for the network, because it is a part of it."""
-        thread, name = threading.current_thread(), self._host.network
+        thread = threading.current_thread()
+        name = self._host.network
         works = isinstance(thread, WorkerThread) and thread.owner is self.reports
         if works or self.changer == thread.ident or in_turn(self._graph):
             raise WiringError(
@@ -117,7 +119,8 @@ class Runtime:
 
     def run(self, topology: Topology) -> None:
         """Start or change the network. If this raises, it runs as before, or has stopped if it cannot."""
-        self.changer, self._broken = threading.get_ident(), False
+        self.changer = threading.get_ident()
+        self._broken = False
         before = known_routes(self._graph)
         try:
             self._run(topology)
@@ -253,7 +256,8 @@ class Runtime:
     def _steps(
         self, topology: Topology, held: contextlib.ExitStack, timeout: float, last: bool
     ) -> list[InstalledActor]:
-        members, wired = self._here(topology), topology.wired()
+        members = self._here(topology)
+        wired = topology.wired()
         coming: dict[str, tuple[Member, Wiring]] = {}
         for name, member in members.items():
             routes = {own: topology.route(f"{name}.{own}") for own in member.ports}
@@ -265,7 +269,8 @@ class Runtime:
         leaving = [actor for name, actor in self.actors.items() if name in coming or name not in members]
         added = [name for name in coming if members[name].key not in self.begun and name not in self.actors]
         self._start_early(added, coming)
-        wires, placement = _wires(topology, members), self._placement
+        wires = _wires(topology, members)
+        placement = self._placement
         if placement is not None:
             placement.prepare(self._crossings(topology))
         _halt(leaving, timeout)
@@ -345,10 +350,8 @@ class Runtime:
         saved = self._saved | {actor.member.key: (actor.name, actor.save()) for actor in leaving}
         new: dict[str, InstalledActor] = {}
         # Only connections without a queue can be part of a cycle in the engine.
-        cut, missing = (
-            [wire for wire in gone if not wire[0].queued],
-            [wire for wire in wires if wire not in self._edges],
-        )
+        cut = [wire for wire in gone if not wire[0].queued]
+        missing = [wire for wire in wires if wire not in self._edges]
         for wire in cut:
             gone[wire].close()
         try:
@@ -458,7 +461,8 @@ class Runtime:
         deliver = self.backlog.deliver if self.store is None else self.store.commit
         while True:
             numbers = [actor.number for actor in self.actors.values() if not actor.stopped]
-            left, delivered = end - time.monotonic(), self._delivered()
+            left = end - time.monotonic()
+            delivered = self._delivered()
             idle = wait_idle(self._graph, numbers, min(left, _LOOK_S))
             if (
                 idle
@@ -498,7 +502,8 @@ def _wires(topology: Topology, here: dict[str, Member]) -> dict[_Wire, None]:
 
 
 def _halt(actors: list[InstalledActor], timeout: float) -> None:
-    end, workers = time.monotonic() + timeout, [actor.worker for actor in actors if actor.worker is not None]
+    end = time.monotonic() + timeout
+    workers = [actor.worker for actor in actors if actor.worker is not None]
     for worker in workers:
         worker.halt()
     for worker in workers:

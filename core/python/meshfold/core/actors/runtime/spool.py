@@ -39,7 +39,9 @@ class Spool(Edge):
         store: Keyspace,
         changed: Callable[[], None],
     ) -> None:
-        self._source, self._sink, self._store = source, sink, store
+        self._source = source
+        self._sink = sink
+        self._store = store
         #: the first event on disk, the first that was not delivered, and the next to write
         self._first = self._next = self._end = int(next(store.keys(), (0,))[0])
         # The numbers have no gaps, so a binary search finds the end.

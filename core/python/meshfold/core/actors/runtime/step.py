@@ -54,7 +54,9 @@ class Step(StepBase, ABC):
     def __init__(
         self, graph: Kernel | None, name: str, actor: Actor, ports: Mapping[str, In[Any] | Out[Any]]
     ) -> None:
-        self.name, self.actor, self._ports = name, actor, ports
+        self.name = name
+        self.actor = actor
+        self._ports = ports
         self.__qualname__ = type(actor).__qualname__
 
     @abstractmethod
@@ -173,7 +175,8 @@ class LocalStep(Step):
         reports: Reports,
     ) -> None:
         super().__init__(graph, name, actor, ports)
-        self.graph, self.reports = graph, reports
+        self.graph = graph
+        self.reports = reports
         #: called when there is something new to store
         self.changed: Callable[[], object] = _nothing
 

@@ -54,7 +54,11 @@ class Store:
         bell: threading.Event,
     ) -> None:
         self._keys = keyspace.prefix("network", host.network)
-        self._host, self._backlog, self._actors, self._edges, self._bell = host, backlog, actors, edges, bell
+        self._host = host
+        self._backlog = backlog
+        self._actors = actors
+        self._edges = edges
+        self._bell = bell
         self.lock = threading.RLock()
         #: changes that were collected but not written, and the numbers to confirm when they are
         self._rows: Rows = {}
@@ -82,7 +86,8 @@ class Store:
             parts = [] if ours else [entry.value for entry in self._keys.scan("actor", name)]
             if not parts:
                 return None
-            data, self._parts[name] = b"".join(parts), len(parts)
+            data = b"".join(parts)
+            self._parts[name] = len(parts)
         form, stages, memory, waiting, queued = self._decode(
             name, data, tuple[str, list[bytes], bytes, int, bool]
         )
@@ -143,7 +148,8 @@ class Store:
 
     def stop(self) -> None:
         """End the thread."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         self._bell.set()
         if thread is not None:
             thread.join()
@@ -180,7 +186,8 @@ class Store:
             self._put_actor(name, b"")
             del self._written[name], self._parts[name]
         for name, actor in self._actors.items():
-            saved, before = actor.save(), self._written.get(name)
+            saved = actor.save()
+            before = self._written.get(name)
             if before is None or saved.stages != before.stages or saved.memory is not before.memory:
                 memory = saved.memory.save(name)
                 self._put_actor(name, _encode(saved.form, saved.stages, memory, saved.waiting, saved.queued))
@@ -214,7 +221,9 @@ class Store:
         if self._rows:
             self._keys.apply_all([(key, value, None) for key, value in self._rows.items()])
         self._failed = False
-        marks, self._marks, self._rows = self._marks, {}, {}
+        marks = self._marks
+        self._marks = {}
+        self._rows = {}
         return marks
 
     def _spools(self) -> list[Spool]:

@@ -36,7 +36,8 @@ class StreamPorts:
     """The receivers and the open writers of a network in this process. Ports have their full names."""
 
     def __init__(self, graph: Graph, network: str) -> None:
-        self._graph, self._network = graph, network
+        self._graph = graph
+        self._network = network
         self.receivers: dict[str, Receiver] = {}
         self._inputs: dict[str, tuple[Edge, Edge]] = {}
         self._readers: dict[str, set[str]] = {}
@@ -147,7 +148,8 @@ def readers_of(topology: Topology) -> Iterator[tuple[str, set[str]]]:
     exposed = {port for alias, port in topology.aliases.items() if "." not in alias}
     for output in outputs:
         readers: set[str] = set()
-        reached, others = [output], False
+        reached = [output]
+        others = False
         for sink in (sink for source in reached for sink in sinks.get(source, ())):
             name, _, own = sink.rpartition(".")
             member = topology.members[name]

@@ -24,7 +24,8 @@ class Supervisor:
     """
 
     def __init__(self, step: LocalStep, policies: list[Policy]) -> None:
-        self._step, self._escalation = step, Escalation(policies)
+        self._step = step
+        self._escalation = Escalation(policies)
 
     def settle(self, tick: Tick[Any], ending: Ending | None) -> bool:
         """Commit a tick, or handle its failure. Return whether the actor has to restart."""
@@ -46,7 +47,8 @@ class Supervisor:
         """
         step = self._step
         failure = step.report_failure(tick, reason)
-        dead, now = step.gauges().get("dead", 0), now_ns(step.graph)
+        dead = step.gauges().get("dead", 0)
+        now = now_ns(step.graph)
         policy, pause = (Stop(), 0.0) if fatal else self._escalation.choose(tick.attempt, dead, now)
         match policy:
             case Skip():

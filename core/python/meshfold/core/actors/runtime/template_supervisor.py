@@ -36,7 +36,10 @@ class TemplateSupervisor:
     __slots__ = ("_escalation", "_graph", "_name", "_reports", "number", "stopped")
 
     def __init__(self, graph: Kernel, name: str, policies: list[Policy], reports: Reports) -> None:
-        self._graph, self._name, self._reports, self._escalation = graph, name, reports, Escalation(policies)
+        self._graph = graph
+        self._name = name
+        self._reports = reports
+        self._escalation = Escalation(policies)
         #: the number of the operator, once it is installed
         self.number = 0
         #: whether a failure has stopped the template
@@ -44,7 +47,8 @@ class TemplateSupervisor:
 
     def supervised(self, native: Native) -> Native:
         """Return the stages to install. They are the same with every policy, so that each can load the state of another."""
-        stages, policies = [*native.stages], self._escalation.policies
+        stages = [*native.stages]
+        policies = self._escalation.policies
         if policies != [Skip()]:
             more: dict[str, dict[str, Any]] = {
                 "tick": {"queued": True},

@@ -32,7 +32,8 @@ class Worker:
     """
 
     def __init__(self, step: LocalStep, member: Member) -> None:
-        self._step, self._member = step, member
+        self._step = step
+        self._member = member
         self._supervisor = Supervisor(step, member.policies)
         self._alive = False
         self._opened = False
@@ -61,7 +62,8 @@ class Worker:
     def wake(self) -> None:
         """Called in a turn when there may be a tick."""
         self._step.changed()
-        leases, more = self._leases(), self._opened
+        leases = self._leases()
+        more = self._opened
         while more:
             error = self._run_ticks(leases)
             more = self._settle(leases, error)
@@ -144,7 +146,8 @@ class Worker:
             self._first.append((tick, ending))
 
     def _end_life(self) -> None:
-        alive, self._alive = self._alive, False
+        alive = self._alive
+        self._alive = False
         try:
             if alive:
                 self._step.actor.stop()

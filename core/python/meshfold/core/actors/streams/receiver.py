@@ -172,12 +172,14 @@ class Receiver:
     def _discard(self, buffer: Buffer, error: StreamFailed) -> None:
         self._bytes -= sum(len(chunk) + CHUNK_BYTES for chunk in buffer.chunks)
         buffer.chunks.clear()
-        buffer.ended, buffer.error = True, error
+        buffer.ended = True
+        buffer.error = error
         self._wake(buffer)
         self._room.notify_all()
 
     def _wake(self, buffer: Buffer) -> None:
-        wake, buffer.wake = buffer.wake, None
+        wake = buffer.wake
+        buffer.wake = None
         self._waiting.discard(buffer)
         if wake is not None:
             wake()

@@ -33,8 +33,11 @@ class StreamWriter:
         timeout: float,
         send_last: Callable[[Frame], None],
     ) -> None:
-        self._tick, self._port, self._send_last = tick, port, send_last
-        self._content_type, self._timeout = content_type, timeout
+        self._tick = tick
+        self._port = port
+        self._send_last = send_last
+        self._content_type = content_type
+        self._timeout = timeout
         self._stream = os.urandom(16)
         self._index = 0
         #: the key of the events of its frames
@@ -69,7 +72,8 @@ class StreamWriter:
 
     def abort(self, reason: str) -> None:
         """End the stream with an error, without waiting. Readers never see a stream that is aborted before its first write."""
-        ended, self.ended = self.ended, True
+        ended = self.ended
+        self.ended = True
         if not ended and self._index:
             self._send_last(Frame(ERROR, self._stream, self._index, reason[:1000].encode(errors="replace")))
 

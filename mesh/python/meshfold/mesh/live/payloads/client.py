@@ -126,7 +126,9 @@ class PayloadClient:
         self, event: Event[Any], places: list[Place], query: ChunkQuery, timeout_s: float
     ) -> ChunkPart:
         """Ask the places in turn. The one that answers is asked first for the next chunk."""
-        loop, because, ask_s = self._runtime.loop, "it is not running", ASK_S
+        loop = self._runtime.loop
+        because = "it is not running"
+        ask_s = ASK_S
         end = loop.time() + timeout_s
         while (left_s := end - loop.time()) > 0:
             errors: list[MeshfoldError] = []
@@ -147,7 +149,8 @@ class PayloadClient:
                 raise refusals[0]
             if not any(one.retryable for one in errors):
                 raise errors[0]
-            because, ask_s = "; ".join(one.what for one in errors), min(2 * ask_s, timeout_s)
+            because = "; ".join(one.what for one in errors)
+            ask_s = min(2 * ask_s, timeout_s)
             if len(errors) < len(places):
                 because += (
                     "; the store does not have it, because it was never stored, has expired or was lost"

@@ -33,7 +33,8 @@ def find_mesh(
     """
     environ = dict(os.environ)
     if isinstance(context, str) and _is_nats_context(context, environ):
-        environ["NATS_CONTEXT"], context = context, None
+        environ["NATS_CONTEXT"] = context
+        context = None
     settings = load_settings(config, environ=environ, options=options)
     chosen = context
     if chosen is None and settings.dir is not None:

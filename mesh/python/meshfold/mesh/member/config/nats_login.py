@@ -100,7 +100,8 @@ def configured_login(settings: NodeSettings, environ: Mapping[str, str] | None =
     token = _secret(settings.token_file, "token_file") or environ.get("NATS_TOKEN")
     if environ.get("NATS_CONTEXT"):
         context = _read(environ["NATS_CONTEXT"], environ)
-        password, token = password or context.password or None, token or context.token or None
+        password = password or context.password or None
+        token = token or context.token or None
     named = [name for name in ("creds", "nkey", "user") if getattr(settings, name)] + (
         ["token"] if token else []
     )

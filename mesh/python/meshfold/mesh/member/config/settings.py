@@ -260,11 +260,14 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
         if unknown:
             table = NodeSettings if "$.node" in text else PackSettings if "$.packs" in text else Settings
             known = [field.name for field in msgspec.structs.fields(table)]
-            what, fix, key = f"unknown key {unknown[1]!r}", _nearest(unknown[1], known), unknown[1]
+            what = f"unknown key {unknown[1]!r}"
+            fix = _nearest(unknown[1], known)
+            key = unknown[1]
         else:
             where = re.search(r"`\$\.(?:node\.|packs\.)?(\w+)", text)
             key = where[1] if where else "node"
-            what, fix = f"{key}: {text.partition(' - at')[0]}", "`meshfold schema` shows what goes where"
+            what = f"{key}: {text.partition(' - at')[0]}"
+            fix = "`meshfold schema` shows what goes where"
         place = f"{path}:{_line_of(path, key)}: " if path is not None else ""
         raise ConfigError(f"{place}{what}", fix=fix, item=key) from None
 

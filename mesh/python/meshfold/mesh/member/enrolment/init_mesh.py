@@ -180,7 +180,9 @@ def _write_issuers(authority: AuthorityFolder, root: Authority, context: Context
 
 def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Context, now_ms: int) -> None:
     """Add to a voter's keys and identity the files that a node has after joining with a token."""
-    identity, trust, subjects = read_identity(folder), authority.issuer.trust, Subjects(context.cluster)
+    identity = read_identity(folder)
+    trust = authority.issuer.trust
+    subjects = Subjects(context.cluster)
     assert identity is not None
     grant = authority.issuer.issue_grant(
         identity.node_pub, capabilities_for(identity.name), not_after_ms=now_ms + GRANT_MS

@@ -137,7 +137,8 @@ async def join_over(
     subject = Subjects(token.cluster).enrol(token.id)
     last: Exception = TransportTimeout("nobody answers", subject=subject, timeout_s=ask_s)
     for attempt in range(1, TRIES_MAX + 1):
-        timeout_s, next_at = min(ask_s, attempt * FIRST_ASK_S), time.monotonic() + retry_s
+        timeout_s = min(ask_s, attempt * FIRST_ASK_S)
+        next_at = time.monotonic() + retry_s
         try:
             answer = await transport.request(subject, seal_request(body, token), timeout_s=timeout_s)
             return await asyncio.to_thread(_accept, answer.data, token, keys, body, folder, url, asked_ms)

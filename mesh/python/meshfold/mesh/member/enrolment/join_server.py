@@ -182,12 +182,11 @@ class JoinServer:
         admission = invite.admission(request.body)
         if admission is None and invite.spent:
             self._reject("replay", f"token of {token.name}")
-            code, text = (
-                "used",
-                "the token was used by another request; if that was not yours, warn whoever invited you",
-            )
+            code = "used"
+            text = "the token was used by another request; if that was not yours, warn whoever invited you"
             if token.fleet:
-                code, text = "spent", f"the token has let in its {invite.uses} nodes; ask for a new one"
+                code = "spent"
+                text = f"the token has let in its {invite.uses} nodes; ask for a new one"
             return seal_refusal(code, text, token, request.body)
         if admission is None:
             try:
@@ -217,7 +216,9 @@ class JoinServer:
         return [Capability(Action(actions), pattern) for actions, pattern in invite.capabilities]
 
     def _admit(self, invite: Invite, request: JoinRequest) -> Admission:
-        token, issuer, now_ms = invite.token, self._authority.issuer, self._clock.now_ms()
+        token = invite.token
+        issuer = self._authority.issuer
+        now_ms = self._clock.now_ms()
         name = token.node_name(request.node_pub)
         identity = issuer.issue_identity(
             node_pub=request.node_pub,

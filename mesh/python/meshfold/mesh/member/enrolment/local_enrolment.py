@@ -151,7 +151,8 @@ def local_identity(
         keys = NodeKeys.generate()
         keys.save(folder)
     else:
-        keys, roles = NodeKeys.load(folder), known.roles
+        keys = NodeKeys.load(folder)
+        roles = known.roles
     identity = authority.issuer.issue_identity(
         node_pub=keys.node_pub,
         wrap_pub=known.wrap_pub if known is not None else keys.wrap_pub,

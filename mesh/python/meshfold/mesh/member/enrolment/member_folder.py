@@ -144,7 +144,8 @@ class MemberFolder:
 
         def jwt() -> str:
             with contextlib.suppress(ConfigError):
-                authority, own = AuthorityFolder.open(self.path / "authority"), self.enrolment()
+                authority = AuthorityFolder.open(self.path / "authority")
+                own = self.enrolment()
                 return sign_login(authority, own.identity, own.grants, subjects, voters(), now_ms())
             return (self.path / "login.jwt").read_text()
 

@@ -59,10 +59,12 @@ class RestartState:
         :raises OSError: if the folder cannot be written
         """
         raw = self._read("start")
-        predecessor, windows = bytes(8), None
+        predecessor = bytes(8)
+        windows = None
         if raw is not None:
             last = self._last_start(raw, keys, cluster)
-            predecessor, windows = last.incarnation, self._read("windows") or b""
+            predecessor = last.incarnation
+            windows = self._read("windows") or b""
             at_hlc = max(at_hlc, last.hlc + 1)
         record = StartRecord.issue(keys, cluster, incarnation, predecessor, at_hlc)
         (self.folder / "windows").unlink(missing_ok=True)

@@ -121,7 +121,8 @@ async def run_node(
     :raises MeshfoldError: as entering the node does, or as the app does
     """
     stop = stop or asyncio.Event()
-    loop, starting = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    starting = asyncio.current_task()
 
     def end() -> None:
         if starting is not None and not stop.is_set():
@@ -149,7 +150,8 @@ async def run_node(
 
 async def _run_app(app: Awaitable[None], stop: asyncio.Event) -> None:
     """Return when the app has ended and `stop` is set. Raises what the app raises."""
-    work, stopped = asyncio.ensure_future(app), asyncio.ensure_future(stop.wait())
+    work = asyncio.ensure_future(app)
+    stopped = asyncio.ensure_future(stop.wait())
     await asyncio.wait({work, stopped}, return_when=asyncio.FIRST_COMPLETED)
     if work.done():
         work.result()

@@ -76,7 +76,8 @@ class Catalog:
         }
 
     async def _put(self, key: str, record: object) -> None:
-        known, value = self._log.state.values.get(PREFIX + key), msgspec.msgpack.encode(record)
+        known = self._log.state.values.get(PREFIX + key)
+        value = msgspec.msgpack.encode(record)
         if known is None or known.value != value:
             await self._log.put(PREFIX + key, value)
 

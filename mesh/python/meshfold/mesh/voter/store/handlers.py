@@ -105,7 +105,8 @@ class StoreHandlers:
 
     def _require(self, sender: Identity, action: Action, route: object) -> Address:
         """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
-        address, book = Address.parse(str(route)), self._runtime.book
+        address = Address.parse(str(route))
+        book = self._runtime.book
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         owns = any(one.actions & Action.OWN and matches(one.pattern, address) for one in held)
         if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
@@ -181,7 +182,8 @@ class StoreHandlers:
 
     async def follow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
-        runtime, query = self._runtime, from_document(args, Follow)
+        runtime = self._runtime
+        query = from_document(args, Follow)
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
@@ -221,10 +223,13 @@ class StoreHandlers:
 
         :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which only the owner enforces
         """
-        runtime, query = self._runtime, from_document(args, FetchChunk)
-        address, chunk = Address.parse(query.chunk.route), query.chunk
+        runtime = self._runtime
+        query = from_document(args, FetchChunk)
+        address = Address.parse(query.chunk.route)
+        chunk = query.chunk
         decision = authorize(runtime.book, sender, address, Reference.parse(chunk.reference))
-        head, writer = self._catalog.head(), self._catalog.writer(address.text, query.producer)
+        head = self._catalog.head()
+        writer = self._catalog.writer(address.text, query.producer)
         if head is None or writer is None or decision.limits:
             raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
         if chunk.number == INDEX and not chunk.offset:
@@ -282,14 +287,16 @@ class StoreHandlers:
 
     async def check(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
-        entries, lost = from_document(args, Check).entries, list[str]()
+        entries = from_document(args, Check).entries
+        lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):
             require_admin(self._runtime.book, sender, "check the store")
         for route in {one[0] for one in entries}:
             self._require(sender, Action.OWN, route)
         await self._keeper.check()
         ledger = await self._keeper.ledger()
-        head, counted = ledger.head, ledger.counted
+        head = ledger.head
+        counted = ledger.counted
         for route, seq, digest in entries:
             if route not in lost and await ledger.lacks(route, seq, digest):
                 lost.append(route)
@@ -300,7 +307,8 @@ class StoreHandlers:
         query = from_document(args, Prove)
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
-        ledger, writer = await self._keeper.ledger(), self._catalog.writer(address.text, query.producer)
+        ledger = await self._keeper.ledger()
+        writer = self._catalog.writer(address.text, query.producer)
         if writer is None:
             return to_document(Proof("none"))
         identity = Identity.parse(writer.identity)
@@ -310,8 +318,11 @@ class StoreHandlers:
         return to_document(msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer))
 
     async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: Prove) -> Proof:
-        name, signed, after = ledger.head.stream, ledger.signed.seq, query.after
-        subject, signers = self._runtime.subjects.checkpoints(writer.tag, address), self._catalog.signers()
+        name = ledger.head.stream
+        signed = ledger.signed.seq
+        after = query.after
+        subject = self._runtime.subjects.checkpoints(writer.tag, address)
+        signers = self._catalog.signers()
         for _ in range(SEARCH_MAX):
             message = await self._stream.message(name, seq=after + 1, next_by_subj=subject)
             if message is None or message.seq <= after:
@@ -375,7 +386,8 @@ class StoreHandlers:
     async def store(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `durable_store`: the stream's settings and size. `stream` is None while there is none."""
         require_action(self._runtime.book, sender, Action.META_READ, "see the store")
-        name, head = await self._stream.find(), self._catalog.head()
+        name = await self._stream.find()
+        head = self._catalog.head()
         found: dict[str, Any] = {
             "stream": name,
             "routes": len(self._catalog.routes()),
@@ -383,10 +395,8 @@ class StoreHandlers:
         }
         if name is not None:
             info = await self._stream.info(name)
-            found["replicas"], found["max_bytes"] = (
-                info.config.get("num_replicas"),
-                info.config.get("max_bytes"),
-            )
+            found["replicas"] = info.config.get("num_replicas")
+            found["max_bytes"] = info.config.get("max_bytes")
             found["away"] = info.replicas_away
             found["size_bytes"] = info.state.size_bytes
         return found

@@ -82,7 +82,9 @@ class StreamKeeper:
         """
         term = await self._catalog.lead()
         async with self._lock:
-            ledger, head, name = self.current, self._catalog.head(), await self._stream.find()
+            ledger = self.current
+            head = self._catalog.head()
+            name = await self._stream.find()
             if ledger is None:
                 await self._catalog.put_signer(self._runtime.keys.node_pub)
                 if head is not None:
@@ -136,7 +138,8 @@ class StreamKeeper:
 
     async def _keep(self, ledger: Ledger) -> None:
         """Count messages until the ledger is replaced."""
-        runtime, loop = self._runtime, self._runtime.loop
+        runtime = self._runtime
+        loop = self._runtime.loop
 
         async def create(inbox: str, after: Anchor) -> Following:
             if self.current is ledger:

@@ -184,7 +184,8 @@ class Ledger:
 
     def _label(self, message: Delivery, address: str) -> Label | None:
         """Return the label of a message, or None if no writer of the route has made one for it."""
-        record, headers = self.routes.get(address), message.headers
+        record = self.routes.get(address)
+        headers = message.headers
         size = headers.get("Nats-Msg-Size", "")
         if record is None or not (size.isdecimal() and len(size) < 10):
             return None
@@ -258,14 +259,16 @@ class Ledger:
                 await self._sign(address, tag, entries[:DIGESTS_MAX])
                 del entries[:DIGESTS_MAX]
             del self._unsigned[address, tag]
-        self.signed, self._unsigned_count = self.counted, 0
+        self.signed = self.counted
+        self._unsigned_count = 0
         waiting = (refused[0].before for refused in self._refused.values())
         self._settled = min(
             waiting, key=lambda place: place.counted.seq, default=_Place(self.counted, self._times.after_ms)
         )
 
     async def _sign(self, address: Address, tag: bytes, entries: list[tuple[int, bytes]]) -> None:
-        runtime, writer = self._runtime, self._catalog.writer(address.text, tag)
+        runtime = self._runtime
+        writer = self._catalog.writer(address.text, tag)
         if writer is not None and address.text in self.routes:
             node_pub = (runtime.directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
             record = StoreCheckpoint.sign(runtime.keys, runtime.context.cluster, address, node_pub, entries)

@@ -55,7 +55,9 @@ class Scrubber:
                 async with asyncio.timeout_at(all_at):
                     await self._wake.wait()
             self._wake.clear()
-            due, self._due, everything = self._due, set(), loop.time() >= all_at
+            due = self._due
+            self._due = set()
+            everything = loop.time() >= all_at
             if (ledger := self._keeper.current) is not None:
                 for address in list(ledger.routes) if everything else due:
                     with contextlib.suppress(MeshfoldError):  # The keeper reports a store that does not work.
@@ -66,15 +68,22 @@ class Scrubber:
 
     async def _is_readable(self, ledger: Ledger, address: str) -> bool:
         usage = ledger.usage(address)
-        ends, missing = [one.last_seq for one in usage.spans], [one.entries for one in usage.spans]
-        starts, newest = [usage.floor_seq, *(end + 1 for end in ends)], usage.newest.seq
-        reader, seq, count, idle = self._reader(ledger, address), 0, 0, 0
+        ends = [one.last_seq for one in usage.spans]
+        missing = [one.entries for one in usage.spans]
+        starts = [usage.floor_seq, *(end + 1 for end in ends)]
+        newest = usage.newest.seq
+        reader = self._reader(ledger, address)
+        seq = 0
+        count = 0
+        idle = 0
         try:
             while ends and seq < newest and idle <= IDLE_BEATS:
                 if (message := await reader.poll()) is None:
                     idle += reader.caught_up
                     continue
-                seq, count, idle = message.seq, count + 1, 0
+                seq = message.seq
+                count = count + 1
+                idle = 0
                 if seq <= ends[-1]:
                     missing[bisect_left(ends, seq)] -= 1
                 if not count % TURN_MESSAGES:
@@ -85,7 +94,8 @@ class Scrubber:
         return all(left <= 0 or start < usage.floor_seq for start, left in zip(starts, missing, strict=False))
 
     def _reader(self, ledger: Ledger, address: str) -> EntryReader:
-        runtime, name = self._runtime, ledger.head.stream
+        runtime = self._runtime
+        name = ledger.head.stream
         subjects = [self._stream.entries_subject(address)]
 
         async def create(inbox: str, after: Anchor) -> Following:

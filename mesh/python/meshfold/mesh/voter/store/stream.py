@@ -204,7 +204,8 @@ class Stream:
 
     async def create(self, reserved_bytes: int) -> str:
         """Create the stream with space for routes of this size in all, and return its name."""
-        runtime, name = self._runtime, f"MF_{os.urandom(8).hex().upper()}"
+        runtime = self._runtime
+        name = f"MF_{os.urandom(8).hex().upper()}"
         await self._call(
             f"STREAM.CREATE.{name}",
             _Answer,

@@ -69,7 +69,8 @@ class Usage(msgspec.Struct):
         span.size_bytes += size_bytes
         self.size_bytes += size_bytes
         if events is not None:
-            span.entry_seq, self.newest = at.seq, at
+            span.entry_seq = at.seq
+            self.newest = at
             span.entries += 1
             span.events += events
 

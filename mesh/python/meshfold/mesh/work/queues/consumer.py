@@ -53,11 +53,14 @@ class QueueConsumer(Generic[T]):
         self._who = who
         self._prefetch = prefetch
         self._loop = loop
-        self.group, self.member = who.group, who.member
+        self.group = who.group
+        self.member = who.member
         #: whether `close` was called
         self.closed = False
         self._settlements = Settlements(host, who, loop)
-        self._changed, self._arrived, self._demand = threading.Condition(), Wake(), asyncio.Event()
+        self._changed = threading.Condition()
+        self._arrived = Wake()
+        self._demand = asyncio.Event()
         self._jobs: deque[Job[T]] = deque()
         self._waiting = self._skipped = 0
         self._error: MeshfoldError | None = None
@@ -134,15 +137,19 @@ class QueueConsumer(Generic[T]):
             self._notify(error=error)
 
     async def _lease_all(self) -> None:
-        who, settings = self._who, self._settings
-        after, incarnation = 0, b""
+        who = self._who
+        settings = self._settings
+        after = 0
+        incarnation = b""
         while True:
             query = LeaseQuery(
                 who.queue, who.group, who.member, settings.schemas, self._wanted(), after, incarnation
             )
             leased = convert(await self._host.ask("queue_lease", query), Leased)
             if leased.leases:
-                after, incarnation, now_ns = leased.leases[-1][0], leased.incarnation, time.monotonic_ns()
+                after = leased.leases[-1][0]
+                incarnation = leased.incarnation
+                now_ns = time.monotonic_ns()
                 rows = zip(unpack_events(settings.jobs, leased.jobs), leased.leases, strict=False)
                 self._notify(
                     *(

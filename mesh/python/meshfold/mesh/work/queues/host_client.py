@@ -66,7 +66,8 @@ class HostClient:
         :raises TransportTimeout: if none does in time
         :raises MeshfoldError: the error that it answered with, unless a retry can help
         """
-        args, because = msgspec.to_builtins(query, builtin_types=(bytes,)), "no answer"
+        args = msgspec.to_builtins(query, builtin_types=(bytes,))
+        because = "no answer"
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
@@ -76,7 +77,8 @@ class HostClient:
                         # A host that has restarted does not know the query until it declares a queue.
                         if not (error.retryable or isinstance(error, ConfigError)):
                             raise
-                        self._host, because = None, error.what
+                        self._host = None
+                        because = error.what
                     await asyncio.sleep(PAUSE_S)
         except TimeoutError:
             raise TransportTimeout(

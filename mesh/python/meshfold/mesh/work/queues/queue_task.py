@@ -127,7 +127,8 @@ class QueueTask(Task):
         # This records the spans of their arrival, which are the parents of the results' spans.
         push_events(self._graph, route, events)
         limit = min(JOB_BYTES_MAX, self.settings.jobs_bytes)
-        self._entering, self._batch = events, pack_events(events)
+        self._entering = events
+        self._batch = pack_events(events)
         if len(self._batch) > limit:
             self._entering = []
             for job in events:
@@ -140,7 +141,8 @@ class QueueTask(Task):
 
     def advance(self) -> int | None:
         """End expired leases, remove silent consumers, and fill the mailbox."""
-        now, table = self._now, self._table
+        now = self._now
+        table = self._table
         for key in [key for key, heard in self._heard.items() if now - heard >= SILENT_NS]:
             del self._heard[key]
             table.leave(*key, now)
@@ -174,7 +176,8 @@ class QueueTask(Task):
 
         :raises WiringError: if the queue has no such group, or allows no further consumer
         """
-        settings, key = self.settings, (query.group, query.member)
+        settings = self.settings
+        key = (query.group, query.member)
         if new := key not in self._heard:
             if not settings.replicated and all(row[0] != query.group for row in self._table.groups()):
                 raise WiringError(
@@ -192,7 +195,9 @@ class QueueTask(Task):
 
     def lease(self, query: LeaseQuery) -> Leased:
         """Lease jobs to a consumer. Jobs whose answer it did not get come first."""
-        key, now, incarnation = (query.group, query.member), self._now, self._graph.incarnation
+        key = (query.group, query.member)
+        now = self._now
+        incarnation = self._graph.incarnation
         after = query.after if query.incarnation == incarnation else 0
         held = [row for row in self._table.held(*key) if row[0] > after]
         if not held and key in self._heard and self._table.lease(*key, query.count, JOB_BYTES_MAX, now):
@@ -211,7 +216,9 @@ class QueueTask(Task):
             return known
         if self._result_bytes > RESULT_BYTES:
             raise WouldBlock(f"{self.settings.name} is busy with other results", route=self.settings.name)
-        table, route, now = self._table, self.settings.results, self._now
+        table = self._table
+        route = self.settings.results
+        now = self._now
         rows = table.held(query.group, query.member) if query.incarnation == self._graph.incarnation else []
         held = {ticket: job for ticket, _, _, job in rows}
         expired: list[int] = []

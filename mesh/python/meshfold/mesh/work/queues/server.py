@@ -57,7 +57,8 @@ class QueueServer:
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
 
     def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
-        book, jobs = self._runtime.book, task.settings.jobs
+        book = self._runtime.book
+        jobs = task.settings.jobs
         decision = book.require(sender.tag, Action.PAYLOAD_OPEN, jobs.addr)
         if decision.limits or book.opens_since(sender.tag, Action.PAYLOAD_OPEN, jobs.addr):
             raise GrantDenied(
@@ -78,7 +79,8 @@ class QueueServer:
                 fix="declare the queue in the same way on all nodes",
                 route=task.settings.jobs.text,
             )
-        joined, leased = task.join(query), task.lease(query)
+        joined = task.join(query)
+        leased = task.lease(query)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POLL_S):
                 while query.count and not leased.leases:
@@ -107,7 +109,8 @@ class QueueServer:
         # The voters ask for the same grant before they list the names of queues.
         require_action(self._runtime.book, sender, Action.META_READ, "see queues")
         _, task = self._running(convert(args, AdminQuery).queue)
-        book, jobs = self._runtime.book, task.settings.jobs.addr
+        book = self._runtime.book
+        jobs = task.settings.jobs.addr
         book.require(sender.tag, Action.META_READ, jobs)
         found = task.snapshot(self._runtime.name)
         try:

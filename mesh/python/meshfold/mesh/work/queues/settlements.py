@@ -51,7 +51,10 @@ class Settlement:
     def __init__(
         self, answer: _Answer, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._answer, self._ticket, self._event, self._loop = answer, ticket, event, loop
+        self._answer = answer
+        self._ticket = ticket
+        self._event = event
+        self._loop = loop
 
     def __await__(self) -> Generator[Any, None, None]:
         self._check((yield from asyncio.wrap_future(self._answer).__await__()))
@@ -124,7 +127,8 @@ class Settlements:
 
     async def run(self) -> None:
         """Send until cancelled, or until the host refuses."""
-        member, number = self._member, 0
+        member = self._member
+        number = 0
         while True:
             await self._wake.wait()
             self._wake.clear()

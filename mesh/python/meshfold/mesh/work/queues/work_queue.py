@@ -57,7 +57,8 @@ class WorkQueue(Generic[T]):
         :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
         :raises WiringError: for a prefetch out of range, more than 16 consumers on this node, or if the queue is closed
         """
-        runtime, settings = self._runtime, self._settings
+        runtime = self._runtime
+        settings = self._settings
         require_work(runtime.book, runtime.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
         runtime.require(Action.PAYLOAD_OPEN, settings.jobs)
         if not 0 <= prefetch <= JOBS_MAX:

@@ -28,7 +28,9 @@ TEST_S: Final = 240.0
 
 def _retry(work: Callable[[], None], timeout_s: float = math.inf) -> None:
     """Call `work` until it succeeds, and log each new reason why it did not. Exit with 1 after the timeout."""
-    deadline, reason, pause_s = time.monotonic() + timeout_s, "", 1.0
+    deadline = time.monotonic() + timeout_s
+    reason = ""
+    pause_s = 1.0
     while time.monotonic() < deadline:
         try:
             return work()

@@ -45,7 +45,8 @@ class Controller:
         pod.publish({f"node.{pod.ordinal}": node})
         authority = renew_issuer(pod)
         if authority is None or not leads(self._port):
-            self._checked, self._gone = None, {}
+            self._checked = None
+            self._gone = {}
             return
         # A NATS server that starts must know the revoked logins.
         pod.publish({"accounts.conf": authority.accounts.config()})
@@ -61,7 +62,9 @@ class Controller:
     def _retire_members(self, pod: VoterPod, pods: dict[str, list[str]]) -> bool:
         """Retire the members whose pods are gone. Return whether all others are alive."""
         members = [one for one in pod.run("node", "ls")["nodes"] if not one["voter"]]
-        now, silent, gone = time.monotonic(), 0, _former_voters(pod, members)
+        now = time.monotonic()
+        silent = 0
+        gone = _former_voters(pod, members)
         for kind in [name for key, name in pod.entries.items() if key.startswith("kind.")]:
             ours = [one for one in members if of_fleet(kind, one["name"])]
             if not ours and kind not in pod.plan.workers:
@@ -81,7 +84,8 @@ def _wanted_voters(pod: VoterPod) -> list[str | None]:
 
 
 def _change_voters(pod: VoterPod) -> None:
-    voters, wanted = pod.run("voter", "ls")["voters"], _wanted_voters(pod)
+    voters = pod.run("voter", "ls")["voters"]
+    wanted = _wanted_voters(pod)
     # A learner is a voter that is still being added. Adding it again continues that.
     responds = {
         one["name"]: one["responds"]

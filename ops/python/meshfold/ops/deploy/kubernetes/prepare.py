@@ -74,7 +74,8 @@ def renew_issuer(pod: VoterPod) -> AuthorityFolder | None:
     """
     if not (pod.folder / "authority" / "root.sealed").exists():
         return None
-    authority, now_ms = AuthorityFolder.open(pod.folder / "authority"), time.time_ns() // 1_000_000
+    authority = AuthorityFolder.open(pod.folder / "authority")
+    now_ms = time.time_ns() // 1_000_000
     if authority.due(now_ms):
         authority.renew(RootLock(passphrase=pod.passphrase()), now_ms)
         log.info("renewed the certificate of the issuer")
