@@ -77,7 +77,7 @@ clippy:
 
 types: packages
 	$(BIN)/python -m mypy
-	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools $(filter-out tools/%,$(wildcard */tests)))
+	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
 	MYPYPATH=integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
 	$(BIN)/pyright --pythonpath $(BIN)/python
 

@@ -11,8 +11,8 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout
 from meshfold.mesh import Node
-from meshfold.mesh.node import credentials
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence import credentials
 from meshfold.mesh.transport.login import jwt_expiry_s
 from separate_folders import founded
 from waiting import WAIT_S, until

@@ -22,8 +22,8 @@ from meshfold.mesh.member.context import Context, contexts_dir
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.invites import Invites
 from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.node import credentials
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence import credentials
 from meshfold.security import Identity
 
 WAIT_S = 30.0

@@ -17,8 +17,8 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
-from meshfold.mesh.node import credentials
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence import credentials
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths

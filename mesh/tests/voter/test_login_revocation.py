@@ -17,8 +17,9 @@ from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
-from meshfold.mesh.node import Node, credentials
+from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence import credentials
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.jwt import _sign, key_text, mint_user

@@ -14,8 +14,8 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
-from meshfold.mesh.node import credentials
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.presence import credentials
 from meshfold.mesh.rpc.responder import Handler
 from meshfold.security import Identity, PolicyRecord, Raise
 from sealed_routes import signed
