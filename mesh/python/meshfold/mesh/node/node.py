@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from meshfold._native import end_in_child
 from meshfold.consensus import LEASE_S, Fence, Token
@@ -32,6 +32,7 @@ from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.failover import STATE_BYTES
 from meshfold.mesh.node.recording import Recording, Replayed, begin_recording, replay_file
 from meshfold.mesh.node.session import Session
+from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT, untyped
 from meshfold.mesh.protocol.flow_totals import backlogs_of
 from meshfold.mesh.rpc.control_log import NodeLog
 from meshfold.mesh.rpc.election import Election
@@ -540,17 +541,51 @@ class Node:
         settings = QueueSettings.of(name, jobs, descriptor, results, poison, groups)
         return failover.queues.declare(settings, failover.starter(lease, keep, keep_bytes) if host else None)
 
+    @overload
     def query(
-        self, command: str, *, node: str | None = None, timeout: float = 5.0, **args: Any
-    ) -> Reply[dict[str, Any]]:
-        """Send a query to one node, or without `node` to all living members and every voter.
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+    ) -> Reply[AnswerT]: ...
+    @overload
+    def query(
+        self, call: str, /, *, node: str | None = None, timeout: float = 5.0, **args: Any
+    ) -> Reply[dict[str, Any]]: ...
+    def query(
+        self,
+        call: Any,
+        request: Any = None,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+        **args: Any,
+    ) -> Reply[Any]:
+        """Send a request to one node, and return its answer. The calls are declared in `meshfold.mesh.protocol`.
 
-        :param timeout: seconds for each node
-        :returns: the node's document; for all nodes `{"answers": {name: document}, "silent": [errors by node]}`
-        :raises ConfigError: if there is no such node
-        :raises TransportTimeout: if the named node does not answer
+        :param node: its name; without it the voters answer their calls, and this node answers the others
+        :param timeout: seconds for each node that is asked; default: that of the call
+        :raises ConfigError: if there is no such node, or it does not know the call
+        :raises TransportTimeout: if the node does not answer
+        :raises NoQuorum: if no majority of the voters answers
+        :raises MeshfoldError: the error that the node answered with
         """
-        return self._reply(self._query(command, node, timeout, args))
+        if isinstance(call, str):
+            return self._reply(self._query(call, node, timeout or 5.0, args))
+        return self._reply(self._query_one(call, request, node, timeout))
+
+    def query_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
+    ) -> Reply[Answers[AnswerT]]:
+        """Send a request to all living members and every voter. A node that fails or does not answer is listed as `silent`.
+
+        :param timeout: seconds for each node; default: that of the call
+        """
+        return self._reply(self._query_all(call, request, timeout))
 
     def why(self, event_id: str) -> Reply[dict[str, Any]]:
         """The causes of an event on all nodes and linked sites, as a tree of event, route, node, operator, taints and causes.
@@ -610,34 +645,47 @@ class Node:
     async def _query(
         self, command: str, node: str | None, timeout_s: float, args: dict[str, Any]
     ) -> dict[str, Any]:
+        if node is not None:
+            return await self._query_one(untyped(command), args, node, timeout_s)
+        everyone = await self._query_all(untyped(command), args, timeout_s)
+        return {"answers": everyone.answers, "silent": list(everyone.silent)}
+
+    async def _query_one(
+        self, call: Call[RequestT, AnswerT], request: RequestT, node: str | None, timeout_s: float | None
+    ) -> AnswerT:
+        session = self._running()
+        if node is None and call.answered_by != "node":
+            return await session.voter_client.ask(call, request, timeout_s)
+        if node is None or (node == self._name and not self._quiet):
+            return await session.responder.answer_self(call, request)
+        identity = next((voter for voter in session.runtime.voters if voter.name == node), None)
+        identity = identity or await session.discovery.find(name=node)
+        if identity is None:
+            names = ", ".join(sorted(member.name for member in (await session.discovery.everyone()).living))
+            raise ConfigError(f"no node named {node!r} in this mesh", fix=f"here are: {names}", item=node)
+        return await session.requester.ask(identity, call, request, timeout_s)
+
+    async def _query_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None
+    ) -> Answers[AnswerT]:
         session = self._running()
         runtime = session.runtime
-        discovery = session.discovery
-        if node == self._name and not self._quiet:
-            return await session.responder.answer_self(command, args)
-        if node is not None:
-            identity = next((voter for voter in runtime.voters if voter.name == node), None)
-            identity = identity or await discovery.find(name=node)
-            if identity is None:
-                names = ", ".join(sorted(one.name for one in (await discovery.everyone()).living))
-                raise ConfigError(f"no node named {node!r} in this mesh", fix=f"here are: {names}", item=node)
-            return await session.requester.ask(identity, command, args, timeout_s)
-        everyone = await discovery.everyone()
-        found = {one.tag: one for one in (*runtime.voters, *everyone.living)}
+        everyone = await session.discovery.everyone()
+        recipients = {member.tag: member for member in (*runtime.voters, *everyone.living)}
         if not self._quiet:
-            found.pop(runtime.identity.tag, None)
-        answers: dict[str, Any] = {}
-        asked = {one.name for one in found.values()}
+            recipients.pop(runtime.identity.tag, None)
+        answers: dict[str, AnswerT] = {}
+        asked = {member.name for member in recipients.values()}
         silent = [f"{name}: it fell silent" for name in everyone.silent if name not in asked]
 
         async def ask(identity: Identity) -> None:
             try:
-                answers[identity.name] = await session.requester.ask(identity, command, args, timeout_s)
+                answers[identity.name] = await session.requester.ask(identity, call, request, timeout_s)
             except MeshfoldError as error:
                 silent.append(f"{identity.name}: {error}")
 
-        await asyncio.gather(*(ask(one) for one in found.values()))
-        return {"answers": dict(sorted(answers.items())), "silent": sorted(silent)}
+        await asyncio.gather(*map(ask, recipients.values()))
+        return Answers({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
 
     def after_fork_in_child(self) -> None:
         """Disable the graph, because the child has no thread that runs it."""

@@ -20,6 +20,7 @@ __all__ = (
     "Write",
     "convert",
     "decode",
+    "embed",
     "encode",
     "possession_request",
 )
@@ -35,6 +36,7 @@ CONTROL_BYTES_MAX: Final = 900 * 1024
 VALUE_BYTES_MAX: Final = 512 * 1024
 
 
+_EMPTY: Final = msgspec.Raw(b"{}")
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
@@ -103,7 +105,8 @@ class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     """A command for one node, with the grants of the sender, which may send no heartbeats."""
 
     command: str
-    args: dict[str, Any] = {}
+    #: the request of the `Call` with that name
+    args: msgspec.Raw = _EMPTY
     grants: list[bytes] = []
     #: the recipient's nonce, needed if its clock and the sender's differ too much (`FreshnessNonce`)
     nonce: bytes = b""
@@ -136,13 +139,13 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     share: bytes = b""
 
 
-class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
+class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to a request: a document, or the code and text of an error, and the reason of a rejection or who leads instead.
 
     With a `nonce` the request was not executed, and has to be sent again with it.
     """
 
-    document: dict[str, Any] = {}
+    document: msgspec.Raw = _EMPTY
     error: str = ""
     message: str = ""
     reason: str = ""
@@ -163,6 +166,11 @@ class Answer(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defau
 def encode(record: msgspec.Struct) -> bytes:
     """Encode a message."""
     return msgspec.json.encode(record)
+
+
+def embed(record: object) -> msgspec.Raw:
+    """Encode the request of a `Query`, or the document of an `Answer`."""
+    return msgspec.Raw(msgspec.json.encode(record))
 
 
 def decode(data: bytes, kind: type[T]) -> T:

@@ -26,8 +26,7 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import Answer, Query, Write, decode, encode
-from meshfold.mesh.rpc.answer_checks import ABOUT_ROUTES
+from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
 from meshfold.mesh.rpc.requester import answer_subject
 from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_message, seal_message
 from meshfold.security import Identity, OpenedControl
@@ -54,7 +53,7 @@ class RequestListener(Generic[Request]):
         runtime: Runtime,
         kind: FrameKind,
         record: type[Request],
-        work: Callable[[Identity, Request], Outcome],
+        work: Callable[[Identity, Request], Outcome | Awaitable[Answer]],
         *,
         jobs_max: int,
         jobs_each_max: int,
@@ -192,12 +191,12 @@ class RequestListener(Generic[Request]):
             self._reply(self._refusal(sender, error), reply, seal)
             return
         if isinstance(outcome, dict):
-            self._reply(self._answer(request, outcome), reply, seal)
+            self._reply(self._answer(outcome), reply, seal)
             return
 
         async def finish() -> None:
             try:
-                answer = self._answer(request, await outcome)
+                answer = self._answer(await outcome)
             except Exception as error:  # noqa: BLE001 - as above
                 answer = self._refusal(sender, error)
             finally:
@@ -209,10 +208,8 @@ class RequestListener(Generic[Request]):
         self._open[sender.tag] += 1
         self._jobs.start(finish())
 
-    def _answer(self, request: Request, document: dict[str, Any]) -> Answer:
-        if isinstance(request, Query) and request.command in ABOUT_ROUTES:
-            return Answer(document, grants=[grant.raw for grant in self._runtime.grants.values()])
-        return Answer(document)
+    def _answer(self, document: dict[str, Any] | Answer) -> Answer:
+        return document if isinstance(document, Answer) else Answer(embed(document))
 
     def _refusal(self, sender: Identity, error: Exception) -> Answer:
         refusals = self._runtime.refusals

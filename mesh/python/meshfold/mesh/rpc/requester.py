@@ -13,21 +13,22 @@ A recipient that replaced its wrapping key cannot open a message to the old one.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Any, Final
+from typing import Any, Final, overload
 from weakref import WeakKeyDictionary
 
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import Answer, Query, Write, decode, encode
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
+from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
 from meshfold.mesh.rpc.answer_checks import check_answer
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
 from meshfold.security import Header, Identity
 from meshfold.security.channel import Channel, KeyShare, Party
 from meshfold.security.channel_table import RESET, open_reset
 from meshfold.security.wrap_record import WRAP_MAGIC
-from msgspec import structs
+from msgspec import Raw, structs
 
 __all__ = ("Requester", "answer_subject")
 
@@ -52,32 +53,57 @@ class Requester:
         #: the grants with which the last write request on a channel succeeded
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
 
+    @overload
     async def ask(
         self,
         recipient: Identity,
-        command: str,
-        args: dict[str, Any],
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float | None = None,
+        *,
+        as_voter: bool = False,
+    ) -> AnswerT: ...
+    @overload
+    async def ask(
+        self,
+        recipient: Identity,
+        call: str,
+        request: dict[str, Any],
         timeout_s: float,
         *,
         as_voter: bool = False,
-    ) -> dict[str, Any]:
-        """Send a query to a node and return the document of its answer. Raises as `send`.
+    ) -> dict[str, Any]: ...
+    async def ask(
+        self,
+        recipient: Identity,
+        call: Any,
+        request: Any,
+        timeout_s: float | None = None,
+        *,
+        as_voter: bool = False,
+    ) -> Any:
+        """Send a request to a node, once, and return its answer. Raises as `send`.
 
-        The document has the form of its command, and contains only what the recipient may know (`answer_checks`).
+        The answer contains only what the recipient may know (`answer_checks`).
 
+        :param timeout_s: default: that of the call
         :param as_voter: use the subject on which the node answers only while it is a voter, and which every login allows
         """
+        call = untyped(call) if isinstance(call, str) else call
         runtime = self._runtime
-        query = Query(command, args, [grant.raw for grant in runtime.grants.values()])
+        query = Query(call.name, embed(request), [grant.raw for grant in runtime.grants.values()])
         subjects = runtime.subjects
         tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
-        document = await self.send(recipient, query, subject, timeout_s)
-        return check_answer(command, document, recipient, runtime.book)
+        document = await self.send(
+            recipient, query, subject, call.timeout_s if timeout_s is None else timeout_s
+        )
+        answer = call.decode_answer(document, recipient.name)
+        if isinstance(answer, dict):
+            return check_answer(call.name, answer, recipient, runtime.book)
+        return answer
 
-    async def send(
-        self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float
-    ) -> dict[str, Any]:
+    async def send(self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float) -> Raw:
         """Send a request to a node and return the document of its answer.
 
         :raises TransportTimeout: if it does not answer in time

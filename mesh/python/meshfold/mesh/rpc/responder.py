@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol, overload
 
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Subscribed
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import Query
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
+from meshfold.mesh.protocol.records import Answer, Query, embed
+from meshfold.mesh.rpc.answer_checks import ABOUT_ROUTES
 from meshfold.mesh.rpc.request_listener import RequestListener
 from meshfold.security import Identity
 
@@ -30,13 +32,24 @@ class Handlers(Protocol):
         """Answer a command with this handler from now on."""
         ...
 
+    def serve(
+        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a call with `handler(sender, request)` from now on."""
+        ...
+
+
+class _Served(NamedTuple):
+    call: Call[Any, Any]
+    handler: Callable[[Identity, Any], Awaitable[Any]]
+
 
 class Responder:
     """Dispatches queries to their handlers."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._handlers: dict[str, Handler] = {}
+        self._served: dict[str, _Served] = {}
         self._listener = RequestListener(
             runtime,
             FrameKind.QUERY,
@@ -46,23 +59,38 @@ class Responder:
             jobs_each_max=QUERIES_EACH_MAX,
         )
 
+    def serve(
+        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a call with `handler(sender, request)` from now on. A `MeshfoldError` that it raises is raised at the sender."""
+        self._served[call.name] = _Served(call, handler)
+
     def answers(self, command: str, handler: Handler) -> None:
-        """Answer a command with this handler from now on."""
-        self._handlers[command] = handler
+        """Answer a command that is not declared yet."""
+        self.serve(untyped(command), handler)
 
-    async def answer_self(self, command: str, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer a query of this node itself, without the broker.
+    @overload
+    async def answer_self(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT: ...
+    @overload
+    async def answer_self(self, call: str, request: dict[str, Any]) -> dict[str, Any]: ...
+    async def answer_self(self, call: Any, request: Any) -> Any:
+        """Answer a request of this node itself, without the broker. It is checked like that of any other node.
 
-        :raises ConfigError: for an unknown command
+        :raises ConfigError: if this node does not serve the call
         """
-        return await self._handler(command)(self._runtime.identity, args)
+        call = untyped(call) if isinstance(call, str) else call
+        served = self._find(call.name)
+        answer = await served.handler(self._runtime.identity, served.call.decode_request(embed(request)))
+        if served.call.answer is not call.answer:
+            return call.decode_answer(embed(answer), self._runtime.name)
+        return answer
 
-    def _handler(self, command: str) -> Handler:
-        handler = self._handlers.get(command)
-        if handler is None:
-            known = ", ".join(sorted(self._handlers))
-            raise ConfigError(f"unknown query {command[:60]!r}", fix=f"known: {known}", item="query")
-        return handler
+    def _find(self, name: str) -> _Served:
+        served = self._served.get(name)
+        if served is None:
+            known = ", ".join(sorted(self._served))
+            raise ConfigError(f"unknown query {name[:60]!r}", fix=f"known: {known}", item="query")
+        return served
 
     async def start(self) -> None:
         """Subscribe. The broker has confirmed the subscription on return."""
@@ -74,16 +102,19 @@ class Responder:
         subject = self._runtime.subjects.voter_queries(self._runtime.identity.tag)
         return await self._runtime.transport.subscribe(subject, self._listener.take)
 
-    async def _work(self, sender: Identity, query: Query) -> dict[str, Any]:
+    async def _work(self, sender: Identity, query: Query) -> Answer:
         refusals = self._runtime.refusals
         try:
-            document = await self._handler(query.command)(sender, query.args)
+            served = self._find(query.command)
+            answer = await served.handler(sender, served.call.decode_request(query.args))
         except MeshfoldError as error:
             # An unknown command is text of any length that the sender chose: it is not logged.
-            refusals.on_query(sender, query.command if query.command in self._handlers else "?", error)
+            refusals.on_query(sender, query.command if query.command in self._served else "?", error)
             raise
         refusals.on_query(sender, query.command, None)
-        return document
+        if served.call.about_routes or query.command in ABOUT_ROUTES:
+            return Answer(embed(answer), grants=[grant.raw for grant in self._runtime.grants.values()])
+        return Answer(embed(answer))
 
     async def close(self) -> None:
         """Cancel the queries that are worked on."""

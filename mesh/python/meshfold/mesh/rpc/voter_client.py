@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, overload
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import (
@@ -16,6 +16,7 @@ from meshfold.core.errors import (
 )
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.voter_list_sync import VoterListSync
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -80,20 +81,28 @@ class VoterClient:
         self._current += 1
 
     async def _ask_one(
-        self, voter: Identity, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
-    ) -> dict[str, Any]:
+        self, voter: Identity, call: Call[Any, Any], args: Any, timeout_s: float, prove: Prove | None
+    ) -> Any:
         if self.answers_itself and self._runtime.is_ours(voter):
-            return await self._responder.answer_self(command, args)
+            return await self._responder.answer_self(call, args)
         # A login that allows the voter list also allows the subjects of the voters.
         as_voter = self._voter_list.subscribed
         if prove is not None:
             found = await self._requester.ask(voter, "challenge", {}, timeout_s, as_voter=as_voter)
             args = prove(voter, args, str(found["challenge"]))
-        return await self._requester.ask(voter, command, args, timeout_s, as_voter=as_voter)
+        return await self._requester.ask(voter, call, args, timeout_s, as_voter=as_voter)
 
+    @overload
     async def ask_once(
-        self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None
-    ) -> dict[str, Any]:
+        self, call: Call[RequestT, AnswerT], args: RequestT, timeout_s: float | None = None
+    ) -> AnswerT: ...
+    @overload
+    async def ask_once(
+        self, call: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None
+    ) -> dict[str, Any]: ...
+    async def ask_once(
+        self, call: Any, args: Any, timeout_s: float | None = None, prove: Prove | None = None
+    ) -> Any:
         """Ask the leader, following redirects. If it does not answer, the next call asks another voter.
 
         :param timeout_s: for each voter that is asked
@@ -103,11 +112,13 @@ class VoterClient:
         :raises NoQuorum: if the voter that was asked has no majority
         :raises MeshfoldError: the error that it answered with
         """
+        call = untyped(call) if isinstance(call, str) else call
+        timeout_s = float(call.timeout_s if timeout_s is None else timeout_s)
         redirects = max(REDIRECTS_MAX, len(self._voters))
         for redirect in range(redirects + 1):
             voter = self._next()
             try:
-                return await self._ask_one(voter, command, args, timeout_s, prove)
+                return await self._ask_one(voter, call, args, timeout_s, prove)
             except NotLeader:
                 self._current += 1
                 if redirect == redirects:
@@ -120,9 +131,17 @@ class VoterClient:
                 raise
         raise AssertionError("the loop returns or raises")
 
+    @overload
     async def ask(
-        self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None
-    ) -> dict[str, Any]:
+        self, call: Call[RequestT, AnswerT], args: RequestT, timeout_s: float | None = None
+    ) -> AnswerT: ...
+    @overload
+    async def ask(
+        self, call: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None
+    ) -> dict[str, Any]: ...
+    async def ask(
+        self, call: Any, args: Any, timeout_s: float | None = None, prove: Prove | None = None
+    ) -> Any:
         """Ask until a voter answers, over elections among them: for `ASK_S_MAX`, and each voter at least once.
 
         If a voter has not answered after `SILENT_S`, the next one is asked as well, so the voters may receive a command twice.
@@ -132,18 +151,20 @@ class VoterClient:
         :raises NoQuorum: if no majority of several voters answered in time
         :raises MeshfoldError: as `ask_once`
         """
+        call = untyped(call) if isinstance(call, str) else call
+        timeout_s = float(call.timeout_s if timeout_s is None else timeout_s)
+        if not call.repeatable:
+            return await self.ask_once(call, args, timeout_s)
         known = self._runtime.known_voters
         if len(known.replicas) == 1 and known.number == 0:
             try:
-                return await self.ask_once(command, args, timeout_s, prove)
+                return await self.ask_once(call, args, timeout_s, prove)
             except TRANSIENT:
                 if len(known.replicas) == 1 and known.number == 0:
                     raise
-        return await self._ask_all(command, args, timeout_s, prove)
+        return await self._ask_all(call, args, timeout_s, prove)
 
-    async def _ask_all(
-        self, command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None
-    ) -> dict[str, Any]:
+    async def _ask_all(self, call: Call[Any, Any], args: Any, timeout_s: float, prove: Prove | None) -> Any:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         order = self._order()
@@ -161,10 +182,10 @@ class VoterClient:
                 over = loop.time() >= began_s + ASK_S_MAX and all(one.tag in answered for one in order)
                 if queue:
                     voter = queue.pop(0)
-                    query = loop.create_task(self._ask_one(voter, command, args, timeout_s, prove))
+                    query = loop.create_task(self._ask_one(voter, call, args, timeout_s, prove))
                     pending[query] = voter
                 elif over and not pending:
-                    raise _no_majority(order, command, why)
+                    raise _no_majority(order, call.name, why)
                 for query in await _first_done(pending, None if refusal else pause_s):
                     voter = pending.pop(query)
                     answered.add(voter.tag)

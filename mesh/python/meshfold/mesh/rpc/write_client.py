@@ -15,6 +15,7 @@ from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, W
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import untyped
 from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
@@ -139,7 +140,8 @@ class WriteClient:
                 item=r.text,
             )
         subject = runtime.subjects.route("w", r.addr)
-        return _read(r, await self._requester.send(owners[0], write, subject, timeout_s), owners[0])
+        document = await self._requester.send(owners[0], write, subject, timeout_s)
+        return _read(r, untyped("write").decode_answer(document, owners[0].name), owners[0])
 
     async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
         """Return the owners, after all earlier requests for the route have got them."""

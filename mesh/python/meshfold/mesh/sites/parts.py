@@ -40,7 +40,7 @@ class LinkNode(Protocol):
         ...
 
     def query(
-        self, command: str, *, node: str | None = None, timeout: float = 5.0, **args: Any
+        self, command: str, /, *, node: str | None = None, timeout: float = 5.0, **args: Any
     ) -> Awaitable[dict[str, Any]]:
         """See `Node.query`."""
         ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.consensus import Elections, RaftLog
@@ -13,6 +14,7 @@ from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handler, Responder
@@ -223,10 +225,16 @@ class LeaderHandlers:
         self._policy_store = policy_store
 
     def answers(self, command: str, handler: Handler) -> None:
-        """Answer a command with this handler from now on."""
+        """Answer a command that is not declared yet."""
+        self.serve(untyped(command), handler)
 
-        async def lead_and_answer(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    def serve(
+        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a call with `handler(sender, request)` from now on."""
+
+        async def lead_and_answer(sender: Identity, request: RequestT) -> AnswerT:
             await self._policy_store.lead()
-            return await handler(sender, args)
+            return await handler(sender, request)
 
-        self._responder.answers(command, lead_and_answer)
+        self._responder.serve(call, lead_and_answer)
