@@ -25,6 +25,18 @@ def double(value: int) -> int:
     return 2 * value
 
 
+class Complaining(Actor):
+    """Has a problem while its values are negative."""
+
+    value = In(int)
+
+    def run(self, tick: Tick[None]) -> None:
+        if tick[self.value] < 0:
+            tick.problems.report("sign", f"{tick[self.value]} is negative")
+        else:
+            tick.problems.clear("sign")
+
+
 class Total(Actor):
     """Emits the sum of all values."""
 

@@ -223,9 +223,9 @@ def test_pages_follow_each_other_without_gap_or_repetition(limit: int) -> None:
 def test_a_page_is_bounded_in_bytes() -> None:
     graph = Graph()
     large = route("o", "f", "large", schema=Schema.bytes())
-    graph.publish_many(large, [bytes(100_000)] * 8)
+    graph.publish_many(large, [bytes(60_000)] * 8)
     answer = graph.query("replay", route=large.text, limit=1000)
-    assert len(answer.rows) == 1
+    assert len(answer.rows) == 2
     assert answer.next is not None
 
 

@@ -455,7 +455,9 @@ def test_r09_a_replacement_repeats_the_timer_or_start_that_stopped_a_template(in
         rig.send("control", "set:c")
         rig.restart()
         assert (kinds(rig.net), rig.taken()) == (["failed", "stopped"] * 2, [])
+        assert "the actor has stopped" in rig.graph.problems.open()[0].text
         rig.net.replace("it", template("machine", **timeouts(broken=False) | {"initial": initial}))
+        assert not rig.graph.problems.open()
         assert [value for port, value in rig.taken() if port == "state"] == ["b", "c"]
         assert rig.net.drain()
         assert unexplained(rig.graph) == 0

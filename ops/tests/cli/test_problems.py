@@ -10,8 +10,8 @@ import pytest
 from lying import command
 from meshfold.core import Schema, route
 from meshfold.core.errors import TransportTimeout
+from meshfold.core.model.problems import PROBLEMS_MAX
 from meshfold.mesh import Node
-from meshfold.mesh.member.problems import PROBLEMS_MAX
 from meshfold.mesh.node.apps.runner import run_node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.ops.cli.mesh_checks import failure_checks

@@ -52,6 +52,7 @@ from meshfold.core.model.clocks import ManualClock, SystemClock
 from meshfold.core.model.event import Event, event_document
 from meshfold.core.model.ids import event_id, parse_event_id
 from meshfold.core.model.policy import FlowPolicy
+from meshfold.core.model.problems import OpenProblem, Problems
 from meshfold.core.model.registry import Action, Overflow, Taint
 from meshfold.core.model.route import Route, route
 from meshfold.core.operators.expressions import (
@@ -144,6 +145,7 @@ __all__ = (
     "ManualClock",
     "MeshfoldError",
     "Middleware",
+    "OpenProblem",
     "Operator",
     "OperatorInfo",
     "OutputInfo",
@@ -155,6 +157,7 @@ __all__ = (
     "Payloads",
     "Pipeline",
     "Principal",
+    "Problems",
     "ProducerInfo",
     "QueueFull",
     "Replayed",

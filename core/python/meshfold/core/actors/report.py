@@ -13,8 +13,9 @@ from meshfold.core.schema import Schema
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
+    from meshfold.core.model.problems import Problems
 
-__all__ = ("REPORT", "NetworkEvent", "Reports", "reason_of")
+__all__ = ("REPORT", "NetworkEvent", "Reports", "clear_stop", "reason_of", "report_stop")
 
 #: How many reports wait for a reader of `Network.events`.
 _REPORTS_MAX: Final = 1024
@@ -24,6 +25,8 @@ _REASON_MAX: Final = 2000
 _FULL_EVERY_S: Final = 10.0
 #: How often a reader looks at the graph, in seconds. Deferred events fail only when somebody does.
 _LOOK_S: Final = 0.25
+#: The subject of the problem of an actor that has stopped.
+_STOPPED: Final = "stopped by a failure"
 
 
 class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +65,17 @@ def reason_of(error: BaseException) -> str:
     except Exception:  # noqa: BLE001 - its `__str__` is the actor's code
         text = type(error).__name__
     return text[:_REASON_MAX].encode(errors="replace").decode()
+
+
+def report_stop(problems: Problems, reason: str) -> None:
+    """Note among the problems of an actor that a failure stops it."""
+    fix = "remove the cause, then resume or replace the actor, or restart its network"
+    problems.report(_STOPPED, f"the actor has stopped: {reason}", fix=fix)
+
+
+def clear_stop(problems: Problems) -> None:
+    """Note among the problems of an actor that it goes on."""
+    problems.clear(_STOPPED)
 
 
 class Reports:

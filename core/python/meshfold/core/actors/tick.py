@@ -18,6 +18,7 @@ from meshfold.core.operators.stage import nanoseconds
 if TYPE_CHECKING:
     from meshfold.core.actors.effects import Effects
     from meshfold.core.actors.ports import Out
+    from meshfold.core.model.problems import Problems
 
 __all__ = ("Ending", "Sender", "Tick")
 
@@ -96,6 +97,15 @@ class Tick(TickBase, Generic[S]):
     def effects(self) -> Effects | None:
         """What the network may do outside the graph. None: nothing."""
         return self._step.actor.effects
+
+    @property
+    def problems(self) -> Problems:
+        """Where the actor reports what is wrong with it, for `meshfold status`. The object may be kept beyond the tick.
+
+        A report holds even if the tick fails, and is cleared when the actor is removed or replaced. Reports in a process
+        take effect when a tick ends.
+        """
+        return self._step.problems
 
     @property
     def now(self) -> int:

@@ -46,6 +46,7 @@ from meshfold.core.model.arguments import check_capacity
 from meshfold.core.model.clocks import SystemClock
 from meshfold.core.model.event import Event, EventsByKey
 from meshfold.core.model.policy import overflow_rule
+from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route
 
@@ -76,6 +77,8 @@ class Kernel(GraphBase, Closing):
     """
 
     name: str
+    #: Where the application reports what is wrong with it. `meshfold status` shows that for the graph of a node.
+    problems: Problems
 
     def __new__(
         cls,
@@ -92,6 +95,7 @@ class Kernel(GraphBase, Closing):
         given = None if type(clock) is SystemClock else clock
         self: Self = super().__new__(cls, producer, incarnation or _tag(b"graph", seed), given)
         self.name = name or "graph"
+        self.problems = Problems(self.name)
         on_timed(self, partial(start_alarm, weakref.ref(self)))
         return self
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from meshfold._native import Event
 
-__all__ = ("Event", "EventsByKey", "event_document")
+__all__ = ("Event", "EventsByKey", "event_document", "queried_event")
 
 T = TypeVar("T")
+
+#: A query decodes no larger payload, so that it costs about the same on every route.
+QUERIED_BYTES_MAX: Final = 64 * 1024
 
 
 class EventsByKey(dict[str | None, Event[T]]):
@@ -29,10 +32,22 @@ Event._repr_html_ = _html  # type: ignore[attr-defined]  # only notebooks look f
 
 def event_document(event: Event[Any]) -> dict[str, Any]:
     """Return the envelope and value as plain JSON data. Bytes are hex text; NaN and infinities are their names."""
+    return _document(event, event.route.schema.plain(event.value))
+
+
+def queried_event(event: Event[Any]) -> dict[str, Any]:
+    """Return an event as queries show it. The `value` of a large one is None, and `omitted_bytes` has the size of its payload."""
+    size_bytes = len(event.payload or b"")
+    if size_bytes > QUERIED_BYTES_MAX:
+        return _document(event, None) | {"omitted_bytes": size_bytes}
+    return event_document(event)
+
+
+def _document(event: Event[Any], value: object) -> dict[str, Any]:
     return {
         "id": event.id,
         "route": event.route.text,
-        "value": event.route.schema.plain(event.value),
+        "value": value,
         "seq": event.seq,
         "seq_link": event.seq_link,
         "producer": event.producer.hex(),

@@ -20,7 +20,7 @@ from meshfold.core.flow.credit import credit_of_graph
 from meshfold.core.flow.mailbox import installed_mailboxes
 from meshfold.core.kernel.taint_bounds import taint_bound
 from meshfold.core.model.address import Address
-from meshfold.core.model.event import Event, event_document
+from meshfold.core.model.event import Event, queried_event
 from meshfold.core.model.ids import parse_event_id
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Route
@@ -201,7 +201,7 @@ def latest(features: Features, sight: Sight, q: ask.Latest) -> Keyed:
     """Yield the newest event."""
     event = features.kernel.latest(visible(features.kernel, sight, q.route, Action.PAYLOAD_OPEN))
     if event is not None and sight.opens(event):
-        yield "0", say.EventRow(event_document(event))
+        yield "0", say.EventRow(queried_event(event))
 
 
 def replay(features: Features, sight: Sight, q: ask.Replay) -> Keyed:
@@ -213,7 +213,7 @@ def replay(features: Features, sight: Sight, q: ask.Replay) -> Keyed:
         yield f"0 {_number(place)}", say.GapRow(r.text, first, last)
     for place, event in enumerate(replayed.events):
         if sight.opens(event):
-            yield f"1 {_number(place)}", say.EventRow(event_document(event))
+            yield f"1 {_number(place)}", say.EventRow(queried_event(event))
 
 
 def _find(features: Features, sight: Sight, event: str, action: Action) -> Event[Any]:
@@ -325,7 +325,7 @@ def shadow(features: Features, sight: Sight, q: ask.Shadow) -> Keyed:
     state = found.state()
 
     def document(event: Event[Any] | None) -> dict[str, Any] | None:
-        return None if event is None or not sight.opens(event) else event_document(event)
+        return None if event is None or not sight.opens(event) else queried_event(event)
 
     fields = {name: getattr(state, name) for name in say.ShadowRow.__struct_fields__ if name != "route"}
     fields |= {name: document(fields[name]) for name in ("desired", "reported", "effective", "ack")}

@@ -6,7 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core.errors import FrameRejected, WiringError
-from meshfold.core.model.event import event_document
+from meshfold.core.model.event import queried_event
 from meshfold.core.model.registry import Action
 from meshfold.core.query import answers
 from meshfold.core.query import commands as asked
@@ -65,7 +65,7 @@ async def watch(
                     if not rows:
                         raise
                     break
-                rows.append(say.EventRow(event_document(event)))
+                rows.append(say.EventRow(queried_event(event)))
                 if len(rows) >= min(request.command.count, request.limit):
                     break
     return say.Answer(rows)
@@ -92,7 +92,7 @@ def _watch(features: Features, sight: Sight, command: asked.Watch, request: aske
         for event in stream.blocking(request.deadline_ms / 1000):
             if not sight.sees(Action.PAYLOAD_OPEN, r.addr):
                 break
-            rows.append(say.EventRow(event_document(event)))
+            rows.append(say.EventRow(queried_event(event)))
             if len(rows) >= min(command.count, request.limit):
                 break
     return say.Answer(rows)

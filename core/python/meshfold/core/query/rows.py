@@ -138,7 +138,10 @@ class WriterRow(_Base, frozen=True):
 
 
 class EventRow(_Base, frozen=True):
-    """An event with its envelope and value, as a JSON document."""
+    """An event with its envelope and value, as a JSON document.
+
+    A payload of more than 64 KiB is not decoded: `value` is None, and `omitted_bytes` has its size.
+    """
 
     event: dict[str, Any]
 

@@ -10,7 +10,7 @@ from meshfold._native import now_ns, wall_ns
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import MeshfoldError, QueueFull, WiringError
 from meshfold.core.model.address import Address
-from meshfold.core.model.event import Event, event_document
+from meshfold.core.model.event import Event, queried_event
 from meshfold.core.model.registry import Action
 from meshfold.core.model.route import Route
 from meshfold.core.query import answers
@@ -130,7 +130,7 @@ class QueryService(Closing):
             return
         watch.left -= 1
         following = str(watch.left) if watch.left else None
-        self._answer(watch.request, say.Answer([say.EventRow(event_document(event))], following))
+        self._answer(watch.request, say.Answer([say.EventRow(queried_event(event))], following))
         if not watch.left:
             self._end(watch, told=True)
 

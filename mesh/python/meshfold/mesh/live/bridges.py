@@ -7,12 +7,12 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from meshfold.core import Address, Event, Route
 from meshfold.core.errors import KeyMissing, MeshfoldError
+from meshfold.core.model.problems import Problems
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.incoming import QUIET_BEATS, IncomingBridge
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.sent_frames import SentFrames
-from meshfold.mesh.member.problems import Problems
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.protocol.records import Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer

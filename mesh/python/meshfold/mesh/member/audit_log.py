@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.model.problems import Problems
 from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.member.problems import Problems
 from meshfold.security import AuditChain, AuditReport, NodeKeys, read_audit
 
 __all__ = ("AuditLog",)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from meshfold.core import Address, Graph, Route, SystemClock
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
+from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.audit_log import AuditLog
@@ -21,7 +22,6 @@ from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.enrolment import Enrolment, EnrolmentStore
 from meshfold.mesh.member.known_voters import KnownVoters
-from meshfold.mesh.member.problems import Problems
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.route_claims import RouteClaims
 from meshfold.mesh.protocol.subjects import Subjects
@@ -93,6 +93,7 @@ class Runtime:
     recorder: Recorder
     audit: AuditLog
     refusals: Refusals
+    #: those of the parts of the node. The application has its own, in the graph
     problems: Problems
 
     #: start record of this incarnation; None if it keeps no state on disk

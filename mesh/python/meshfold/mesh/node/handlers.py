@@ -60,6 +60,7 @@ class NodeHandlers:
         metrics: MetricsSnapshot,
         failover: Failover,
         electorate: MeshElectorate,
+        delay_ms: Callable[[], int],
     ) -> None:
         self._runtime = runtime
         self.producers = Producers(runtime, requester, discovery)
@@ -70,6 +71,7 @@ class NodeHandlers:
         self._metrics = metrics
         self._failover = failover
         self._electorate = electorate
+        self._delay_ms = delay_ms
         self._host = socket.gethostname()
         for command, handler in {
             "status": self.status,
@@ -125,7 +127,7 @@ class NodeHandlers:
             "server": str(runtime.transport.server.get("server_name") or ""),
             "disk": self._disk(),
             "now_ms": runtime.clock.now_ms(),
-            "delay_ms": max(runtime.problems.delays_ms),
+            "delay_ms": self._delay_ms(),
             "members": [asdict(one) for one in runtime.directory.members()],
             "groups": await control.groups() if control is not None else [],
             "campaigns": self._electorate.campaigns(),

@@ -141,6 +141,7 @@ class Session:
             self.metrics,
             self.failover,
             self.electorate,
+            lambda: max(self.heartbeats.delays_ms),
         )
         answer_graph_queries(runtime, responder, self.failover.graph)
         PayloadServer(runtime, responder, self.policy_sync, bridges.shared, self.bridge_factory.in_grace)

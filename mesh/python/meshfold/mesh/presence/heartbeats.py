@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -33,6 +34,7 @@ __all__ = ("Heartbeats",)
 #: Heartbeats before their time that other nodes can cause: at once, and again each second.
 EARLY_MAX: Final = 16
 EARLY_PER_S: Final = 2
+DELAYS_MAX: Final = 30
 
 
 class Heartbeats:
@@ -51,6 +53,8 @@ class Heartbeats:
         self._contacts = contacts
         self._groups = groups
         self._counter = 0
+        #: how many ms late the event loop was at the last heartbeats
+        self.delays_ms: deque[int] = deque([0], DELAYS_MAX)
         #: whether the node ends because its app failed. It then reports no clean stop, so that the voters miss it
         self.failed = False
         self._last: Heartbeat | None = None
@@ -78,7 +82,7 @@ class Heartbeats:
                 self._try_beat()
             due = self._runtime.loop.time() + HEARTBEAT_S
             await asyncio.sleep(HEARTBEAT_S)
-            self._runtime.problems.delays_ms.append(int(1000 * (self._runtime.loop.time() - due)))
+            self.delays_ms.append(int(1000 * (self._runtime.loop.time() - due)))
 
     def _try_beat(self) -> None:
         self._soon = None

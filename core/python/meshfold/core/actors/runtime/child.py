@@ -2,6 +2,7 @@
 
 The parent sends a list of packed ticks, or None to stop. The child answers each tick with `("ended", ...)`, and skips the
 rest of the list after a failure. During a tick it may ask the parent to `send`, or for `credit`, `now` or `stopping`.
+Before a tick ends, it sends the `problems` that the actor has reported or cleared.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ import os
 import pickle
 import signal
 import threading
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from meshfold.core.actors.report import reason_of
 from meshfold.core.actors.runtime.safe_path import end_safe_path
 from meshfold.core.actors.runtime.step import Step
 from meshfold.core.actors.state import Memory
 from meshfold.core.actors.tick import Ending
+from meshfold.core.model.problems import PROBLEMS_MAX, OpenProblem, Problems
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -29,9 +31,38 @@ if TYPE_CHECKING:
 __all__ = ("serve",)
 
 
+class _ChildProblems(Problems):
+    """Notes each change for the parent. Any thread may make one, but only that of the ticks may use the pipe."""
+
+    def __init__(self, owner: str) -> None:
+        super().__init__(owner)
+        #: by subject; None if it was cleared
+        self._changes: dict[str, OpenProblem | None] = {}
+
+    def report(
+        self, subject: str, text: str, *, fix: str = "", severity: Literal["error", "warning"] = "error"
+    ) -> None:
+        super().report(subject, text, fix=fix, severity=severity)
+        self._note(subject, OpenProblem(subject, text, fix, severity))
+
+    def clear(self, subject: str) -> None:
+        super().clear(subject)
+        self._note(subject, None)
+
+    def _note(self, subject: str, problem: OpenProblem | None) -> None:
+        if subject in self._changes or len(self._changes) <= PROBLEMS_MAX:
+            self._changes[subject] = problem
+
+    def send(self, pipe: Connection) -> None:
+        """Send the changes since the last call, if there are any."""
+        if self._changes:
+            pipe.send(("problems", {subject: self._changes.pop(subject) for subject in list(self._changes)}))
+
+
 class _ChildStep(Step):
     stored = True
     pipe: Connection
+    changed_problems: _ChildProblems
 
     def _ask(self, *question: Any) -> Any:
         self.pipe.send(question)
@@ -61,6 +92,7 @@ class _ChildStep(Step):
         ending = tick.end(error) or Ending()
         results, memory = self.pack_results(tick) if ending.failure is None else (b"", None)
         self.memory = memory or self.memory
+        self.changed_problems.send(self.pipe)
         self.pipe.send(
             ("ended", ending.failure, ending.late, ending.timer, results, memory and memory.save(self.name))
         )
@@ -79,6 +111,7 @@ def serve(pipe: Connection, name: str, pickled: bytes, memory: bytes, concurrent
             actor = pickle.loads(pickled)
             step = _ChildStep(None, name, actor, actor.ports())
             step.pipe = pipe
+            step.problems = step.changed_problems = _ChildProblems(name)
             step.concurrent = concurrent
             step.memory = Memory(getattr(actor, "State", type(None))(), {}).loaded(memory, name)
         except Exception as error:  # noqa: BLE001 - the parent raises it

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
 from meshfold.core.actors.policy import Skip
-from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.actors.report import NetworkEvent, Reports, clear_stop
 from meshfold.core.actors.runtime.inbox import describe_inbox
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
 from meshfold.core.actors.runtime.stream_step import StreamStep
@@ -73,6 +73,7 @@ class InstalledActor(Closing):
         "_began",
         "_form",
         "_host",
+        "_problems",
         "_supervisor",
         "member",
         "name",
@@ -84,6 +85,7 @@ class InstalledActor(Closing):
 
     def __init__(self, host: Host, name: str, member: Member, wiring: Wiring) -> None:
         self._host = host
+        self._problems = host.graph.problems.part(f"{host.network}/{name}")
         self.name = name
         self.member = member
         self.wiring = wiring
@@ -111,6 +113,7 @@ class InstalledActor(Closing):
         """Stop an actor that has started early, and is not installed."""
         if self.step is not None:
             self.step.number = _NO_OPERATOR
+        self._problems.close()
         self.close()
 
     def _continue_with(self, memory: Memory | None) -> None:
@@ -136,7 +139,9 @@ class InstalledActor(Closing):
             native = member.actor.native()
             self._form = " ".join([member.spec.use, *(stage.kind for stage in native.stages)])
             if native.stages[-1].kind == "template":
-                self._supervisor = TemplateSupervisor(host.graph, name, member.policies, host.reports)
+                self._supervisor = TemplateSupervisor(
+                    host.graph, name, member.policies, host.reports, self._problems
+                )
                 native = self._supervisor.supervised(native)
             self.number = self._install_stages(native)
         elif (function := self._plain_function(saved)) is not None:
@@ -172,6 +177,7 @@ class InstalledActor(Closing):
         if isinstance(step, StreamStep):
             step.streams = host.streams
         step.memory = self._began[0]
+        step.problems = self._problems
         step.waits = member.run != "inline"
         step.concurrent = member.concurrency > 1
         if host.changed is not None:
@@ -286,6 +292,7 @@ class InstalledActor(Closing):
 
     def resume(self) -> None:
         """Continue with the tick that has stopped the actor."""
+        clear_stop(self._problems)
         if self.step is not None:
             self.step.control("resume")
         elif self._supervisor is not None:
@@ -312,7 +319,8 @@ class InstalledActor(Closing):
         return self.step is not None and self.worker is not None and bool(self.step.gauges().get("stopped"))
 
     def remove(self) -> None:
-        """Remove the operator."""
+        """Remove the operator, and clear the problems of the actor."""
+        self._problems.close()
         detach(self._host.graph, self.number)
 
     def close(self) -> None:

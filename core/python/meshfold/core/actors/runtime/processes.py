@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from meshfold.core.actors.design.member import Member
     from meshfold.core.actors.runtime.step import LocalStep
     from meshfold.core.actors.tick import Tick
+    from meshfold.core.model.problems import OpenProblem
 
 __all__ = ("ProcessWorker",)
 
@@ -85,11 +86,21 @@ class _Child:
                 self._ahead = None
                 if kind == "ended":
                     return self._take(tick, Ending(*rest[:3]), *rest[3:])
-                self._pipe.send(self._answer(tick, kind, rest, end))
+                if kind == "problems":
+                    self._change_problems(*rest)
+                else:
+                    self._pipe.send(self._answer(tick, kind, rest, end))
         except (EOFError, OSError):
             self._process.join(GRACE_S)
             raise ChildProcessError(f"its process ended with the status {self._process.exitcode}") from None
         raise TimeoutError(f"the tick exceeded its deadline of {seconds} s")
+
+    def _change_problems(self, changes: dict[str, OpenProblem | None]) -> None:
+        for subject, problem in changes.items():
+            if problem is None:
+                self._step.problems.clear(subject)
+            else:
+                self._step.problems.report(subject, problem.text, fix=problem.fix, severity=problem.severity)
 
     def _take(self, tick: Tick[Any], ending: Ending, results: bytes, saved: bytes | None) -> Ending:
         if ending.failure is None:

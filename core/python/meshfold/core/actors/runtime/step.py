@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from meshfold.core.actors.report import Reports
     from meshfold.core.actors.streams.writer import StreamWriter
     from meshfold.core.kernel.kernel import Kernel
+    from meshfold.core.model.problems import Problems
 
 __all__ = ("Checkpointed", "LocalStep", "Step")
 
@@ -41,6 +42,8 @@ class Step(StepBase, ABC):
     #: whether results can wait in the engine, so that a `Sender` is possible
     queued = False
     tick_class: ClassVar[type[Tick[Any]]] = Tick
+    #: set by whoever makes the step
+    problems: Problems
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         graph, _, actor, ports = args[:4]

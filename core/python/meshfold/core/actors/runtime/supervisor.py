@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from meshfold._native import between_turns, in_turn, now_ns
 from meshfold.core.actors.design.member import DEAD_LETTERS
 from meshfold.core.actors.policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
-from meshfold.core.actors.report import REPORT, NetworkEvent
+from meshfold.core.actors.report import REPORT, NetworkEvent, report_stop
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
@@ -77,6 +77,8 @@ class Supervisor:
         """Settle and report in one step: a reader of the report may redrive at once, and a drain must not miss it."""
 
         def both() -> None:
+            if verdict == "stop":
+                report_stop(self._step.problems, report.error)
             self._step.reject(tick, verdict, letter=letter)
             self._step.reports.add(report)
 

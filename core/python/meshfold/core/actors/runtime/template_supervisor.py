@@ -10,13 +10,14 @@ from meshfold.core.actors.actor import Native
 from meshfold.core.actors.design.member import DEAD_LETTERS
 from meshfold.core.actors.policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.actors.ports import CAPACITY_EVENTS
-from meshfold.core.actors.report import NetworkEvent, Reports
+from meshfold.core.actors.report import NetworkEvent, Reports, report_stop
 from meshfold.core.operators.stage import Stage
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
     from meshfold.core.model.event import Event
+    from meshfold.core.model.problems import Problems
 
 __all__ = ("TemplateSupervisor",)
 
@@ -33,12 +34,15 @@ _ACTIONS: Final = {
 class TemplateSupervisor:
     """Applies the policy of one native template."""
 
-    __slots__ = ("_escalation", "_graph", "_name", "_reports", "number", "stopped")
+    __slots__ = ("_escalation", "_graph", "_name", "_problems", "_reports", "number", "stopped")
 
-    def __init__(self, graph: Kernel, name: str, policies: list[Policy], reports: Reports) -> None:
+    def __init__(
+        self, graph: Kernel, name: str, policies: list[Policy], reports: Reports, problems: Problems
+    ) -> None:
         self._graph = graph
         self._name = name
         self._reports = reports
+        self._problems = problems
         self._escalation = Escalation(policies)
         #: the number of the operator, once it is installed
         self.number = 0
@@ -72,6 +76,8 @@ class TemplateSupervisor:
         policy, pause = self._escalation.choose(attempt, dead, now_ns(self._graph))
         verdict, kind = _ACTIONS[type(policy)]
         self.stopped = verdict == "stop"
+        if self.stopped:
+            report_stop(self._problems, why)
         settle_template(
             self._graph, self.number, "skip" if policy == DeadLetter(0) else verdict, round(pause * 1e9), why
         )

@@ -1,0 +1,109 @@
+"""Applications and actors report their problems, and an actor that a failure stops is one."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from meshfold.core import Graph, OpenProblem, Problems
+from meshfold.core.actors import Network, Stop, actor
+from meshfold.core.errors import WiringError
+from meshfold.core.model.problems import CHARS_MAX, PROBLEMS_MAX
+from sample_actors import Complaining, Total, reported, until
+
+
+def test_a_subject_has_one_problem_until_it_is_cleared() -> None:
+    problems = Graph(name="edge").problems
+    problems.report("database", "it is slow", severity="warning")
+    problems.report("database", "it is down", fix="start it")
+    assert problems.open() == [OpenProblem("database", "it is down", "start it", "error")]
+    assert problems.lines() == ["edge: it is down; start it"]
+    problems.clear("database")
+    problems.clear("database")
+    assert problems.open() == []
+
+
+def test_bad_input_is_refused_or_made_harmless() -> None:
+    problems = Problems("edge")
+    with pytest.raises(WiringError, match="severity"):
+        problems.report("a", "b", severity="fatal")  # type: ignore[arg-type]  # the mistake under test
+    subject = "s" * 10**6
+    problems.report(subject, "\ud800" + "t" * 10**6)
+    (problem,) = problems.open()
+    assert len(problem.subject) == len(problem.text.encode()) == CHARS_MAX
+    problems.clear(subject)
+    assert problems.open() == []
+
+
+def test_problems_of_many_threads_are_bounded_and_the_rest_is_counted() -> None:
+    problems = Problems("edge")
+    subjects = [str(number) for number in range(PROBLEMS_MAX + 5)]
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(problems.report, subjects, subjects))
+    assert (len(problems.open()), problems.forgotten) == (PROBLEMS_MAX, 5)
+    for subject in subjects:
+        problems.clear(subject)
+    assert (problems.open(), problems.forgotten) == ([], 0)
+
+
+def test_a_part_has_its_own_subjects_and_takes_its_problems_with_it() -> None:
+    problems = Problems("edge")
+    part = problems.part("modbus")
+    problems.report("port", "ours")
+    part.report("port", "theirs")
+    assert problems.lines() == ["edge: ours", "edge: modbus: theirs"]
+    part.close()
+    part.report("port", "too late")
+    assert problems.lines() == ["edge: ours"]
+
+
+@pytest.mark.parametrize("run", ["inline", "thread", pytest.param("process", marks=pytest.mark.slow)])
+def test_an_actor_reports_and_clears_a_problem_wherever_it_runs(run: Any) -> None:
+    with Graph(name="edge") as graph, Network(graph, "plant") as net:
+        net.add("meter", Complaining, run=run)
+        net.start()
+        net.publish("meter.value", -1)
+        until(lambda: graph.problems.lines() == ["edge: plant/meter: -1 is negative"])
+        net.publish("meter.value", 1)
+        until(lambda: not graph.problems.open())
+        net.publish("meter.value", -2)
+        until(graph.problems.open)
+        net.close()
+        assert graph.problems.lines() == []
+
+
+@pytest.mark.parametrize("run", ["inline", "thread"])
+def test_an_actor_that_has_stopped_is_a_problem_until_it_goes_on(run: Any) -> None:
+    outages = ["it is down"]
+
+    @actor
+    def insert(value: int) -> int:
+        if outages:
+            raise ConnectionError(outages.pop())
+        return value
+
+    with Graph(name="edge") as graph, Network(graph, "plant") as net:
+        net.add("historian", insert, run=run, on_failure=Stop())
+        net.start()
+        net.publish("historian.value", 1)
+        reported(net, "stopped")
+        (line,) = graph.problems.lines()
+        assert line.startswith("edge: plant/historian: the actor has stopped: ConnectionError: it is down; ")
+        net.resume("historian")
+        assert net.drain() and graph.problems.lines() == []
+
+
+def test_the_replacement_of_a_stopped_actor_has_no_problem() -> None:
+    @actor
+    def invert(value: int) -> int:
+        return 1 // value
+
+    with Graph() as graph, Network(graph, "plant") as net:
+        net.add("it", invert, on_failure=Stop())
+        net.start()
+        net.publish("it.value", 0)
+        reported(net, "stopped")
+        assert graph.problems.open()
+        net.replace("it", Total)
+        assert graph.problems.open() == []
