@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from disks import PowerCut, SimDisk
 from meshfold._native import Raft
-from meshfold.consensus.key_values import KeyValues
 from meshfold.consensus.log_store import LogStore, Owner
 from meshfold.consensus.raft_disk import open_raft, persist
 from meshfold.consensus.timing import RaftTiming
@@ -25,7 +24,7 @@ class Voter:
 
     def __init__(self, disk: SimDisk) -> None:
         self.store = LogStore(Path("control"), disk, owner=Owner(3, FOUNDERS, str))
-        self.raft: Raft = open_raft(self.store, 3, FOUNDERS, KeyValues().dump(1).state, RaftTiming(), 1)
+        self.raft: Raft = open_raft(self.store, 3, FOUNDERS, RaftTiming(), 1)
         #: what it said
         self.said: list[bytes] = []
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from meshfold.consensus import Busy, Elections, Holder, SoloLog, Token
+from meshfold.consensus import Busy, Elections, Holder, RaftLog, Token
 from meshfold.consensus.timing import LeaseTiming, check_lease
 from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull
 
@@ -32,7 +32,7 @@ class Hands:
 
 async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp_path: Path) -> None:
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     first = await elections.campaign("x", A)
     assert isinstance(first, Token)
@@ -49,13 +49,13 @@ async def test_a_lease_is_busy_until_it_ran_out_and_the_next_token_is_higher(tmp
     assert second.number > first.number
     with pytest.raises(Fenced):
         await elections.keep_alive("x", "aa", first.number)
-    log.close()
+    await log.close()
 
 
 @pytest.mark.parametrize("jump_s", [-3600, 3600])
 async def test_a_wall_clock_that_jumps_ends_and_extends_nothing(tmp_path: Path, jump_s: int) -> None:
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     first = await elections.campaign("x", A)
     assert isinstance(first, Token)
@@ -66,16 +66,16 @@ async def test_a_wall_clock_that_jumps_ends_and_extends_nothing(tmp_path: Path, 
     clock.wall_ns -= jump_s * 10**9
     clock.forward(304)
     assert isinstance(await elections.campaign("x", B), Token)
-    log.close()
+    await log.close()
 
 
 async def test_a_new_leader_extends_what_it_finds(tmp_path: Path) -> None:
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     first = await Elections(log, clock).campaign("x", A)
     assert isinstance(first, Token)
-    log.close()
-    log = SoloLog.open(tmp_path, node="hub")
+    await log.close()
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     clock.forward(605)
     assert isinstance(await elections.campaign("x", B), Busy)
@@ -83,12 +83,12 @@ async def test_a_new_leader_extends_what_it_finds(tmp_path: Path) -> None:
     await elections.keep_alive("x", "aa", first.number)
     leads = await elections.current("x")
     assert leads is not None and leads.token == first
-    log.close()
+    await log.close()
 
 
 async def test_resigning_frees_at_once_and_only_the_holder_may(tmp_path: Path) -> None:
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     token = await elections.campaign("x", A)
     assert isinstance(token, Token)
@@ -97,12 +97,12 @@ async def test_resigning_frees_at_once_and_only_the_holder_may(tmp_path: Path) -
     assert await elections.resign("x", "aa", token.number)
     assert not await elections.resign("x", "aa", token.number)
     assert isinstance(await elections.campaign("x", B), Token)
-    log.close()
+    await log.close()
 
 
 async def test_after_a_step_down_another_goes_first(tmp_path: Path) -> None:
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     token = await elections.campaign("x", A)
     assert isinstance(token, Token)
@@ -117,7 +117,7 @@ async def test_after_a_step_down_another_goes_first(tmp_path: Path) -> None:
     assert isinstance(await elections.campaign("x", again), Busy)
     assert isinstance(await elections.campaign("x", B), Token)
     assert await elections.step_down("y") is None
-    log.close()
+    await log.close()
 
 
 async def test_elections_are_bounded_and_make_room_where_nobody_leads(
@@ -125,7 +125,7 @@ async def test_elections_are_bounded_and_make_room_where_nobody_leads(
 ) -> None:
     monkeypatch.setattr("meshfold.consensus.elections.ELECTIONS_MAX", 2)
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     for name in ("x", "y"):
         assert isinstance(await elections.campaign(name, A), Token)
@@ -135,13 +135,13 @@ async def test_elections_are_bounded_and_make_room_where_nobody_leads(
     clock.forward(304)
     assert isinstance(await elections.campaign("z", A), Token)
     assert len(await log.snapshot("election/")) == 2
-    log.close()
+    await log.close()
 
 
 async def test_one_node_cannot_take_every_election(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshfold.consensus.elections.ELECTIONS_EACH_MAX", 2)
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     for name in ("x", "y"):
         assert isinstance(await elections.campaign(name, A), Token)
@@ -150,11 +150,11 @@ async def test_one_node_cannot_take_every_election(tmp_path: Path, monkeypatch: 
     assert isinstance(await elections.campaign("z", B), Token)
     clock.forward(304)
     assert isinstance(await elections.campaign("w", A), Token)
-    log.close()
+    await log.close()
 
 
 async def test_a_voter_that_no_majority_follows_answers_nothing(tmp_path: Path) -> None:
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     follows = [True]
     elections = Elections(log, Hands(), may_answer=lambda: follows[0])
     token = await elections.campaign("x", A)
@@ -164,19 +164,19 @@ async def test_a_voter_that_no_majority_follows_answers_nothing(tmp_path: Path) 
         await elections.keep_alive("x", "aa", token.number)
     with pytest.raises(NoQuorum):
         await elections.campaign("x", B)
-    log.close()
+    await log.close()
 
 
 async def test_a_grant_that_was_not_stored_is_nobodys(tmp_path: Path) -> None:
     clock = Hands()
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
-    log.close()
+    await log.close()
     with pytest.raises(NoQuorum):
         await elections.campaign("x", A)
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     assert await Elections(log, clock).current("x") is None
-    log.close()
+    await log.close()
 
 
 def test_impossible_times_are_refused() -> None:
@@ -193,16 +193,16 @@ async def test_a_lease_lasts_as_long_as_its_holder_asked_also_under_a_new_leader
 ) -> None:
     clock = Hands()
     patient = Holder("aa", "a", "1", 5000)
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     assert isinstance(await elections.campaign("x", patient), Token)
     clock.forward(5000)
     assert isinstance(await elections.campaign("x", B), Busy)
-    log.close()
-    log = SoloLog.open(tmp_path, node="hub")
+    await log.close()
+    log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     clock.forward(5300)
     assert isinstance(await elections.campaign("x", B), Busy)
     clock.forward(100)
     assert isinstance(await elections.campaign("x", B), Token)
-    log.close()
+    await log.close()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from disks import SimDisk
-from meshfold.consensus import Command, Op, SoloLog
+from meshfold.consensus import Command, Op, RaftLog
 from meshfold.consensus.applied_commands import AppliedCommands
 from meshfold.consensus.key_values import KeyValues
 from meshfold.consensus.usage import APPS_BYTES_MAX, Usage
@@ -29,7 +29,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small")
 async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_mesh() -> None:
     disk = SimDisk()
-    log = SoloLog.open(FOLDER, node="hub", disk=disk)
+    log = RaftLog.alone(FOLDER, disk=disk)
     await log.put("app/greedy/a", bytes(800))
     with pytest.raises(TooLarge, match="greedy"):
         await log.put("app/greedy/b", bytes(200))
@@ -40,15 +40,16 @@ async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_
     await log.put("app/modest/a", bytes(700))
     await log.put("policy", bytes(5000))
     await log.put("grant/00", bytes(5000))
-    log.close()
+    await log.close()
     # What takes up more than a newer version allows stays readable, may shrink, and stops nothing of the mesh's own.
-    log = SoloLog.open(FOLDER, node="hub", disk=disk)
+    log = RaftLog.alone(FOLDER, disk=disk)
+    await log.snapshot()
     assert log.state.usage.of("greedy") == (800 + 12 + 4 * 12, 5)
     await log.put("app/greedy/a", bytes(10))
     await log.delete("app/greedy/0")
     await log.put("policy", bytes(6000))
     await log.put("app/third/a", bytes(700))
-    log.close()
+    await log.close()
 
 
 async def test_many_owners_that_take_all_they_can_leave_room_for_the_next() -> None:
@@ -79,11 +80,11 @@ async def test_many_owners_that_take_all_they_can_leave_room_for_the_next() -> N
 
 @pytest.mark.usefixtures("small")
 async def test_commands_that_wait_together_take_no_more_than_one_after_the_other() -> None:
-    log = SoloLog.open(FOLDER, node="hub", disk=SimDisk())
+    log = RaftLog.alone(FOLDER, disk=SimDisk())
     puts = [log.put(f"app/greedy/{at}", bytes(300)) for at in range(5)]
     found = await asyncio.gather(*puts, return_exceptions=True)
     assert [isinstance(one, TooLarge) for one in found] == [False, False, True, True, True]
-    log.close()
+    await log.close()
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -11,18 +11,21 @@ from pathlib import Path
 
 import pytest
 from disks import PowerCut, SimDisk
-from meshfold.consensus import SoloLog
+from meshfold.consensus import RaftLog
 from meshfold.consensus.hard_state import SLOT_BYTES
 from meshfold.consensus.log_store import UNKNOWN_INDEXES, LogStore
+from meshfold.consensus.repair import discard_damage
 from meshfold.consensus.wal import Entry, Kind, Snapshot
 from meshfold.core.errors import ConfigError, NoQuorum, StoreDamaged
 
 FOLDER = Path("control")
 
 
-def on(disk: SimDisk, recover_to: int | None = None) -> SoloLog:
+def on(disk: SimDisk, recover_to: int | None = None) -> RaftLog:
     """Open a log on a disk."""
-    return SoloLog.open(FOLDER, node="hub", disk=disk, recover_to=recover_to)
+    if recover_to is not None:
+        discard_damage(FOLDER, recover_to, disk=disk)
+    return RaftLog.alone(FOLDER, disk=disk)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -31,7 +34,7 @@ async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes compactions, and recoveries from an earlier power cut."""
-    monkeypatch.setattr("meshfold.consensus.solo.COMPACT_BYTES", 600)
+    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 600)
     rng = random.Random(seed)
     disk = SimDisk()
     acked: dict[str, bytes] = {}
@@ -81,25 +84,32 @@ async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
             assert left <= 0, f"seed {seed}: refused without a cut"
         if log is not None:
             disk.on_step = lambda kind, name: None
-            log.close()
+            await log.close()
         disk.crash(rng)
 
 
-async def test_hf1_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_space() -> None:
+async def test_hf1_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_space(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Meanwhile a single voter answers reads, and keeps the leases of others alive."""
+    monkeypatch.setattr("meshfold.consensus.raft_log.DISK_RETRY_S", 0.001)
     disk = SimDisk()
     log = on(disk)
-    await log.put("kept", b"1")
+    kept = await log.put("kept", b"1")
     disk.free = 40
+    with pytest.raises(NoQuorum, match="No space left.*may or may not be applied.*free some disk space"):
+        await log.put("unsure", b"x" * 100)
     with pytest.raises(NoQuorum, match="No space left.*free some disk space"):
-        await log.put("lost", b"x" * 100)
+        await log.put("refused", b"")
+    assert set(await log.snapshot()) == {"kept"}
+    assert log.may_answer() and log.leader is not None
     disk.free = None
-    assert await log.get("lost") is None
-    index = await log.put("later", b"2")
-    log.close()
+    await log.state.grown(kept)
+    await log.put("later", b"2")
+    await log.close()
     log = on(disk)
-    assert set(await log.snapshot()) == {"kept", "later"}
-    assert log.status().commit == index
-    log.close()
+    assert set(await log.snapshot()) == {"kept", "unsure", "later"}
+    await log.close()
 
 
 async def test_hf4_a_failed_sync_is_not_trusted_again_until_a_restart() -> None:
@@ -120,16 +130,16 @@ async def test_hf4_a_failed_sync_is_not_trusted_again_until_a_restart() -> None:
         await log.put("refused", b"3")
     with pytest.raises(NoQuorum, match="restart the voter"):
         await log.compare_and_set("refused", b"3", 0)
-    assert await log.get("unknown") is None
-    log.close()
+    assert "unknown" not in log.state.values
+    await log.close()
     log = on(disk)
     assert "kept" in await log.snapshot()
     assert await log.put("again", b"4") > 1
-    log.close()
+    await log.close()
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.EACCES, errno.ENOSPC])
-def test_hf5_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(number: int) -> None:
+async def test_hf5_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(number: int) -> None:
     for broken in range(1, 8):
         disk = SimDisk()
 
@@ -141,31 +151,31 @@ def test_hf5_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(number: i
         with pytest.raises(ConfigError, match=os.strerror(number)):
             on(disk)
         disk.on_step = lambda kind, name: None
-        on(disk).close()
+        await on(disk).close()
 
 
 async def test_hf5_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) -> None:
-    log = SoloLog.open(tmp_path, node="hub")
+    log = RaftLog.alone(tmp_path)
     await log.put("a", b"1")
-    log.close()
-    (tmp_path / "log.0").unlink()
-    with pytest.raises(StoreDamaged, match=r"log\.0 is missing"):
-        SoloLog.open(tmp_path, node="hub")
-    (tmp_path / "log.0").mkdir()
+    await log.close()
+    (tmp_path / "log.1").unlink()
+    with pytest.raises(StoreDamaged, match=r"log\.1 is missing"):
+        RaftLog.alone(tmp_path)
+    (tmp_path / "log.1").mkdir()
     with pytest.raises(ConfigError, match="Is a directory"):
-        SoloLog.open(tmp_path, node="hub")
+        RaftLog.alone(tmp_path)
 
 
 async def test_hf3_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log either opens with all acknowledged entries, or reports where it is damaged."""
-    monkeypatch.setattr("meshfold.consensus.solo.COMPACT_BYTES", 300)
+    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 300)
     disk = SimDisk()
     log = on(disk)
     for at in range(14):
         await log.put(f"k{at % 5}", bytes([at]) * 20)
     expected = dict(await log.snapshot())
     commit = log.status().commit
-    log.close()
+    await log.close()
     assert any(name.startswith("snapshot.") for name in disk.names())
     whole = {name: file.content for name, file in disk.files.items()}
     damaged = 0
@@ -186,8 +196,8 @@ async def test_hf3_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pyte
                 damaged += 1
                 continue
             assert dict(await log.snapshot()) == expected
-            assert log.status().commit == commit
-            log.close()
+            assert log.status().commit == commit + 1, "only the entry that begins the term is new"
+            await log.close()
     assert damaged >= len(whole) * 20
 
 
@@ -195,35 +205,35 @@ async def test_indexes_given_up_in_a_recovery_are_never_handed_out_again() -> No
     disk = SimDisk()
     log = on(disk)
     first = await log.put("one", b"1")
-    length = len(disk.files["log.0"].content)
+    length = len(disk.files["log.1"].content)
     highest = [await log.put("two", b"2"), await log.put("three", b"3")][-1]
-    log.close()
-    file = disk.files["log.0"]
+    await log.close()
+    file = disk.files["log.1"]
     file.content = file.content[: length + 3] + b"\xff" + file.content[length + 4 :]
     with pytest.raises(StoreDamaged, match=f"--recover-to {length}"):
         on(disk)
     log = on(disk, recover_to=length)
     assert set(await log.snapshot()) == {"one"}
     assert await log.put("four", b"4") > highest > first
-    log.close()
+    await log.close()
     # And it stays so at the next opening, without any option.
     log = on(disk)
     assert set(await log.snapshot()) == {"one", "four"}
-    log.close()
+    await log.close()
 
 
 async def test_where_nobody_knows_what_was_given_a_recovery_leaves_a_wide_gap() -> None:
     disk = SimDisk()
     log = on(disk)
     highest = await log.put("one", b"1")
-    log.close()
+    await log.close()
     disk.files["state"].content = bytes(2 * SLOT_BYTES)
-    length = len(disk.files["log.0"].content)
+    length = len(disk.files["log.1"].content)
     with pytest.raises(StoreDamaged, match="it is unknown which entries"):
         on(disk)
     log = on(disk, recover_to=length)
     assert await log.put("two", b"2") > highest + UNKNOWN_INDEXES
-    log.close()
+    await log.close()
 
 
 async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
@@ -231,7 +241,7 @@ async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
 ) -> None:
     from meshfold.consensus.commands import Command, Op
 
-    monkeypatch.setattr("meshfold.consensus.solo.COMPACT_BYTES", 2000)
+    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 2000)
     disk = SimDisk()
     log = on(disk)
     once = Command(Op.PUT, "once", b"1", id=b"id-1")
@@ -243,7 +253,7 @@ async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
     assert len(disk.names()) == 3
     assert sum(len(file.content) for file in disk.files.values()) < 2 * SLOT_BYTES + 3000
     expected = dict(await log.snapshot())
-    log.close()
+    await log.close()
     log = on(disk)
     assert dict(await log.snapshot()) == expected
     # The retry of a command whose answer was lost, after restart and compaction, changes nothing.
@@ -251,30 +261,32 @@ async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
     assert await log.submit(Command(Op.PUT, "once", b"other", id=b"id-1")) == first
     found = await log.get("once")
     assert found is not None and found.value == b"1"
-    log.close()
+    await log.close()
 
 
-async def test_a_compaction_that_fails_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.consensus.solo.COMPACT_BYTES", 1000)
+async def test_a_compaction_that_fails_changes_nothing(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 1000)
     disk = SimDisk()
     log = on(disk)
 
     def fail(kind: str, name: str) -> None:
-        if name.startswith(("snapshot.", "log.1")):
+        if name.startswith(("snapshot.", "log.2")):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     disk.on_step = fail
     for at in range(60):
         await log.put(f"k{at}", bytes(30))
-    assert log.compaction_failed == "No space left on device"
+    assert "cannot be compacted now: No space left on device" in caplog.text
     disk.on_step = lambda kind, name: None
     for at in range(60, 200):
         await log.put(f"k{at}", bytes(30))
     assert len(await log.snapshot()) == 200
-    log.close()
+    await log.close()
     log = on(disk)
     assert len(await log.snapshot()) == 200
-    log.close()
+    await log.close()
 
 
 async def test_a_watch_that_is_behind_the_history_gets_current_values_first(
@@ -282,16 +294,15 @@ async def test_a_watch_that_is_behind_the_history_gets_current_values_first(
 ) -> None:
     monkeypatch.setattr("meshfold.consensus.key_values.HISTORY_MAX", 4)
     log = on(SimDisk())
-    for at in range(10):
-        await log.put(f"k{at % 2}", bytes([at]))
+    indexes = [await log.put(f"k{at % 2}", bytes([at])) for at in range(10)]
     seen = []
     async for change in log.watch("k", after=1):
         seen.append((change.index, change.key, change.value))
-        if change.index == 10:
+        if change.index == indexes[-1]:
             break
     assert [index for index, _, _ in seen] == sorted({index for index, _, _ in seen})
-    assert seen[-4:] == [(at + 1, f"k{at % 2}", bytes([at])) for at in range(6, 10)]
-    log.close()
+    assert seen[-4:] == [(indexes[at], f"k{at % 2}", bytes([at])) for at in range(6, 10)]
+    await log.close()
 
 
 def test_a_vote_survives_and_a_truncated_tail_does_not() -> None:
@@ -320,21 +331,21 @@ async def test_hf3_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
     disk = SimDisk()
     log = on(disk)
     await log.put("one", b"1")
-    log.close()
+    await log.close()
     state = disk.files["state"]
-    entries = disk.files["log.0"]
+    entries = disk.files["log.1"]
     newest = max((0, SLOT_BYTES), key=lambda at: int.from_bytes(state.content[at : at + 8], "big"))
     whole_state = state.content
     whole_log = entries.content
     broken = bytearray(whole_state)
     broken[newest + 20] ^= 1
     entries.content = whole_log + b"torn"
-    on(disk).close()
+    LogStore(FOLDER, disk).close()
     state.content = bytes(broken)
     entries.content = whole_log + b"torn"
     with pytest.raises(StoreDamaged, match="state is lost or damaged"):
         on(disk)
-    on(disk, recover_to=len(whole_log)).close()
+    await on(disk, recover_to=len(whole_log)).close()
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -353,11 +364,10 @@ async def test_hf10_behind_a_disk_that_stands_still_only_so_many_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Further callers wait until the disk works again. Reads are still possible."""
-    monkeypatch.setattr("meshfold.consensus.solo.WAITING_MAX", 8)
-    monkeypatch.setattr("meshfold.consensus.solo.BATCH_ENTRIES_MAX", 3)
+    monkeypatch.setattr("meshfold.consensus.raft_log.WAITING_MAX", 8)
     disk = SimDisk()
     log = on(disk)
-    await log.put("before", b"1")
+    before = await log.put("before", b"1")
     goes_on = threading.Event()
     stands = threading.Event()
     batches: list[int] = []
@@ -375,6 +385,6 @@ async def test_hf10_behind_a_disk_that_stands_still_only_so_many_wait(
     assert found is not None and not any(put.done() for put in puts)
     goes_on.set()
     indexes = await asyncio.gather(*puts)
-    assert indexes == sorted(indexes) == list(range(2, 42))
-    assert len(batches) >= 40 // 3
-    log.close()
+    assert indexes == sorted(indexes) == list(range(before + 1, before + 41))
+    assert len(batches) >= 40 // 8
+    await log.close()

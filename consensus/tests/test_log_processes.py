@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from meshfold.consensus import SoloLog
-from meshfold.core.ports import Versioned
+from meshfold.consensus import RaftLog
+from meshfold.consensus.disk import OsDisk
 
 #: Kills of one run; set MESHFOLD_KILLS for a longer one.
 KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
@@ -22,12 +20,13 @@ KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
 WRITER = """
 import asyncio, sys
 from pathlib import Path
-from meshfold.consensus import SoloLog, solo
+from meshfold.consensus import RaftLog, raft_log
 
-solo.COMPACT_BYTES = 20_000
+raft_log.COMPACT_BYTES = 20_000
 
 async def main(folder, life):
-    log = SoloLog.open(Path(folder), node="hub")
+    log = RaftLog.alone(Path(folder))
+    await log.snapshot()
     print("term", log.status().term, flush=True)
     async def write(lane):
         at = 0
@@ -45,13 +44,15 @@ asyncio.run(main(*sys.argv[1:]))
 FULL = """
 import asyncio, resource, signal, sys
 from pathlib import Path
-from meshfold.consensus import SoloLog
+from meshfold.consensus import RaftLog, raft_log
 from meshfold.core.errors import NoQuorum
+
+raft_log.DISK_RETRY_S = 0.01
 
 async def main(folder):
     signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-    log = SoloLog.open(Path(folder), node="hub")
-    await log.put("before", b"1")
+    log = RaftLog.alone(Path(folder))
+    before = await log.put("before", b"1")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (8192, hard))
     refused = 0
@@ -62,27 +63,23 @@ async def main(folder):
             assert "File too large" in str(error), error
             refused += 1
     resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-    index = await log.put("after", b"2")
-    print(refused, index, sorted(await log.snapshot()), flush=True)
-    log.close()
+    await log.state.grown(before)
+    await log.put("after", b"2")
+    print(refused, sorted(await log.snapshot()), flush=True)
+    await log.close()
 
 asyncio.run(main(*sys.argv[1:]))
 """
 
 
-async def read(log: SoloLog) -> Mapping[str, Versioned]:
-    """Return the entries that the writers have left."""
-    return await log.snapshot("lane-")
-
-
-def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path: Path) -> None:
+async def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
     highest = 0
     term = 0
     for life in range(KILLS):
         acked: dict[int, tuple[int, int]] = {}
-        writer = subprocess.Popen(
+        writer = subprocess.Popen(  # noqa: ASYNC220 - nothing else runs meanwhile
             (sys.executable, "-c", WRITER, str(tmp_path), str(life)), stdout=subprocess.PIPE, text=True
         )
         assert writer.stdout is not None
@@ -104,8 +101,8 @@ def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path
             finally:
                 writer.kill()
         assert acked or enough <= 0, f"seed {seed}: the writer ended by itself"
-        log = SoloLog.open(tmp_path, node="hub")
-        found = asyncio.run(read(log))
+        log = RaftLog.alone(tmp_path)
+        found = await log.snapshot("lane-")
         for lane, (at, index) in acked.items():
             # What was acknowledged, or a later one of this lane that was not heard of any more.
             value = found[f"lane-{lane}"]
@@ -115,23 +112,23 @@ def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path
         highest = max(highest, log.status().commit)
         assert log.status().term > term
         term = log.status().term
-        log.close()
+        await log.close()
 
 
 def test_hf1_a_file_that_may_not_grow_is_refused_and_then_goes_on(tmp_path: Path) -> None:
     done = subprocess.run(
         (sys.executable, "-c", FULL, str(tmp_path)), capture_output=True, text=True, check=True, timeout=100
     )
-    assert done.stdout.split(maxsplit=2) == ["3", "2", "['after', 'before']\n"]
+    assert done.stdout == "3 ['after', 'before', 'large']\n"
 
 
 def test_a_process_that_holds_the_folder_is_named(tmp_path: Path) -> None:
-    code = "import sys; from pathlib import Path; from meshfold.consensus import SoloLog; SoloLog.open(Path(sys.argv[1]), node='other')"
-    log = SoloLog.open(tmp_path, node="hub")
+    code = "import sys; from pathlib import Path; from meshfold.consensus import RaftLog; RaftLog.alone(Path(sys.argv[1]))"
+    disk = OsDisk(tmp_path, "hub")
     done = subprocess.run(
         (sys.executable, "-c", code, str(tmp_path)), check=False, capture_output=True, text=True, timeout=100
     )
-    log.close()
+    disk.close()
     assert done.returncode != 0
     assert f"process {os.getpid()} (hub)" in done.stderr
 
@@ -139,9 +136,9 @@ def test_a_process_that_holds_the_folder_is_named(tmp_path: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_hf5_a_folder_that_may_not_be_written_is_named() -> None:
     code = (
-        "import os, sys; from pathlib import Path; from meshfold.consensus import SoloLog;"
+        "import os, sys; from pathlib import Path; from meshfold.consensus import RaftLog;"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534);"
-        "SoloLog.open(Path(sys.argv[1]), node='hub')"
+        "RaftLog.alone(Path(sys.argv[1]))"
     )
     done = subprocess.run(
         (sys.executable, "-c", code, "/nowhere"), check=False, capture_output=True, text=True, timeout=100

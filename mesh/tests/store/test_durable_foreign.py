@@ -276,7 +276,7 @@ async def test_a_voter_from_a_backup_keeps_the_signed_entries_of_a_writer_that_i
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
-    folder = mesh.state_dir / "voter" / "log"
+    (folder,) = mesh.state_dir.glob("voter/*/raft")
     backup = shutil.copytree(folder, tmp_path / "backup")
     async with mesh.node("hub"), mesh.node("operator") as operator:
         await grant(mesh, operator, "spare", Action.OWN)

@@ -8,7 +8,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from meshfold.consensus import RaftLog
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import identity_of
@@ -67,7 +66,6 @@ class RunningNodes(ABC):
         async with asyncio.timeout(WAIT_S):
             while (leader := await self.leader()) != name:
                 log = self.control(leader).log
-                assert isinstance(log, RaftLog)
                 with contextlib.suppress(NoQuorum, NotLeader):
                     await log.transfer(raft_id(self.nodes[name].session.runtime.identity.tag))
 

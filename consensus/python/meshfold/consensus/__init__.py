@@ -1,7 +1,7 @@
 """The control log of a mesh, and elections.
 
-The control log is a durable, linearizable key-value log that can be watched. `SoloLog` is the log of one voter, and `RaftLog`
-that of several. Both implement `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each leader
+The control log is a durable, linearizable key-value log that can be watched. Each voter keeps a `RaftLog`, which
+implements `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each leader
 a fencing token.
 
 Applications need only the names in `__all__`. The others are for `meshfold.mesh`, and may change in any version.
@@ -19,9 +19,8 @@ from meshfold.consensus.leading import Leading
 from meshfold.consensus.lease_table import Busy as Busy
 from meshfold.consensus.lease_table import Holder as Holder
 from meshfold.consensus.lease_table import Leadership
-from meshfold.consensus.raft_log import RaftLog as RaftLog
+from meshfold.consensus.raft_log import RaftLog
 from meshfold.consensus.raft_log import Wire as Wire
-from meshfold.consensus.solo import SoloLog
 from meshfold.consensus.timing import LAN as LAN
 from meshfold.consensus.timing import LEASE_S as LEASE_S
 from meshfold.consensus.timing import LeaseTiming as LeaseTiming
@@ -40,8 +39,8 @@ __all__ = (
     "Lease",
     "NoQuorum",
     "NotLeader",
+    "RaftLog",
     "Sink",
-    "SoloLog",
     "Token",
     "election_address",
 )

@@ -1,7 +1,8 @@
 """`LogStore`: the entries, hard state and snapshot of one voter, on disk. All calls block; use it from one thread at a time.
 
 The files are `state` (the hard state), `log.<generation>` (the entries after the snapshot) and `snapshot.<generation>`.
-Generation 0 has no snapshot. A compaction writes the files of the next generation, and then its number into the hard state. That
+An empty file `shared` marks the log of one of several voters. Generation 0 has no snapshot.
+A compaction writes the files of the next generation, and then its number into the hard state. That
 one write replaces both files. After a crash, either the old or the new pair is valid.
 
 - Nothing is acknowledged before it is synced.
@@ -29,12 +30,13 @@ from meshfold.consensus.hard_state import HardState, HardStateFile
 from meshfold.consensus.wal import Entry, Kind, Snapshot, encode_entry, scan
 from meshfold.core.errors import ConfigError, StoreDamaged
 
-__all__ = ("ALONE", "LogStore", "Owner")
+__all__ = ("SHARED", "LogStore", "Owner")
 
 log = logging.getLogger("meshfold.consensus")
 
-#: Stands for the founders in the log of a single voter, which belongs to no group.
-ALONE: Final = (0,)
+#: An empty file. It says that other voters rely on this log, so that no recovery may discard its entries or its vote.
+SHARED: Final = "shared"
+_LEAVE_OUT: Final = "restore the file, or leave this voter out: the others have all entries, and continue as long as they are a majority"
 #: How many indexes a recovery skips if it is unknown which ones were acknowledged.
 UNKNOWN_INDEXES: Final = 1 << 20
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -45,7 +47,7 @@ class Owner:
     """The voter to which a log belongs. No other voter may use the log, because votes and acknowledgements are promises.
 
     :param node: the id of the voter, not 0
-    :param founders: the first voters of its group, or `ALONE`; None if the voters have changed since
+    :param founders: the first voters of its group; None if the voters have changed since
     :param names: returns the name of a voter for its id, for messages
     """
 
@@ -56,12 +58,9 @@ class Owner:
     @property
     def fingerprint(self) -> int:
         """An 8-byte hash of the founders."""
-        return _fingerprint(self.founders or ())
-
-
-def _fingerprint(founders: Sequence[int]) -> int:
-    packed = struct.pack(f">{len(founders)}Q", *sorted(founders))
-    return int.from_bytes(hashlib.blake2b(packed, digest_size=8).digest(), "big")
+        founders = sorted(self.founders or ())
+        packed = struct.pack(f">{len(founders)}Q", *founders)
+        return int.from_bytes(hashlib.blake2b(packed, digest_size=8).digest(), "big")
 
 
 class LogStore:
@@ -73,10 +72,11 @@ class LogStore:
         """Open the log on `disk`, and cut off an incomplete record at its end.
 
         :param folder: the folder of the log, for messages
-        :param owner: the expected owner, which is stored in a new log; None accepts the log of any single voter
+        :param owner: the expected owner, which is stored in a new log; None accepts the log of any voter
         :param recover_to: after reported damage: discard the log from this byte offset on
         :raises StoreDamaged: if acknowledged data is damaged; the message names the file and the offset
-        :raises ConfigError: if the log belongs to another voter or group, or a file cannot be opened or read
+        :raises ConfigError: if the log belongs to another voter or group, a file cannot be opened or read, or `recover_to` is
+            given for a log that other voters rely on
         """
         self._folder = folder
         self._disk = disk
@@ -87,8 +87,10 @@ class LogStore:
         self._log: DiskFile | None = None
         self._hard: HardStateFile | None = None
         try:
+            self._shared = SHARED in disk.names()
             self._hard = HardStateFile(disk.open("state"))
-            self._check_owner(owner, recover_to)
+            if owner is not None:
+                self._check_owner(owner)
             self._recover(recover_to)
             if owner is not None and self.hard.node == 0:
                 self._hard.write(node=owner.node, founders=owner.fingerprint)
@@ -122,22 +124,9 @@ class LogStore:
         """The length of the log file, in bytes."""
         return self._ends[-1] if self._ends else 0
 
-    def _check_owner(self, owner: Owner | None, recover_to: int | None) -> None:
+    def _check_owner(self, owner: Owner) -> None:
         hard = self.hard
         if hard.node == 0:
-            return
-        if hard.founders != _fingerprint(ALONE) and (owner is None or owner.founders == ALONE):
-            raise ConfigError(
-                f"{self._folder} is the log of one of several voters"
-                + (
-                    ""
-                    if recover_to is None
-                    else ", so acknowledged entries cannot be discarded: the other voters rely on them"
-                ),
-                fix="leave this voter out; the others have all entries, and continue as long as they are a majority",
-                item=str(self._folder),
-            )
-        if owner is None:
             return
         if hard.node != owner.node:
             raise ConfigError(
@@ -145,8 +134,7 @@ class LogStore:
                 fix=f"give {owner.names(owner.node)} a folder of its own, and do not copy the folder of another voter",
                 item=str(self._folder),
             )
-        unstated = owner.founders is None and hard.founders != _fingerprint(ALONE)
-        if hard.founders != owner.fingerprint and not unstated:
+        if owner.founders is not None and hard.founders != owner.fingerprint:
             raise ConfigError(
                 f"{self._folder} is the control log of {owner.names(owner.node)} in a group with other founders",
                 fix="start the voters that the mesh was founded with; `meshfold voter` changes them",
@@ -155,10 +143,18 @@ class LogStore:
 
     def _damaged(self, name: str, offset: int, what: str, fix: str) -> StoreDamaged:
         path = str(self._folder / name)
-        return StoreDamaged(f"{path} {what}", fix=fix, path=path, offset=offset)
+        return StoreDamaged(
+            f"{path} {what}", fix=_LEAVE_OUT if self._shared else fix, path=path, offset=offset
+        )
 
     def _recover(self, recover_to: int | None) -> None:
         assert self._hard is not None
+        if recover_to is not None and self._shared:
+            raise ConfigError(
+                f"{self._folder} is the log of one of several voters, so acknowledged entries cannot be discarded",
+                fix=_LEAVE_OUT,
+                item=str(self._folder),
+            )
         hard = self.hard
         names = self._disk.names()
         generation = hard.generation if hard.version else self._newest(names)
@@ -272,9 +268,20 @@ class LogStore:
             self.poisoned = self.poisoned or (error.strerror or str(error))
             raise
 
-    def begin_term(self) -> None:
-        """Begin a new term, in which the single voter leads."""
-        self.save_vote(self.hard.term + 1, 0)
+    def mark_shared(self) -> None:
+        """Note that other voters rely on this log. Call it before the log names them. It is durable on return."""
+        if not self._shared:
+            with contextlib.closing(self._disk.open(SHARED)) as file:
+                file.sync()
+            self._disk.sync_folder()
+            self._shared = True
+
+    def mark_alone(self) -> None:
+        """Note that no other voter relies on this log any more."""
+        if self._shared:
+            self._disk.remove(SHARED)
+            self._disk.sync_folder()
+            self._shared = False
 
     def save_vote(self, term: int, vote: int) -> None:
         """Write the term and the vote. They are durable on return."""

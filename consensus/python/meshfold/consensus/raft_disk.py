@@ -9,11 +9,13 @@ import struct
 from collections.abc import Sequence
 
 from meshfold._native import Raft, RaftReady, raft_members
+from meshfold.consensus.commands import Command
+from meshfold.consensus.key_values import KeyValues
 from meshfold.consensus.log_store import LogStore
 from meshfold.consensus.timing import RaftTiming
 from meshfold.consensus.wal import Entry, Kind, Snapshot
 
-__all__ = ("open_raft", "pack", "persist", "unpack")
+__all__ = ("open_raft", "pack", "persist", "replay", "unpack")
 
 
 def pack(index: int, term: int, members: bytes, state: bytes) -> Snapshot:
@@ -29,16 +31,40 @@ def unpack(snapshot: Snapshot) -> tuple[bytes, Snapshot]:
     return members, Snapshot(snapshot.index, snapshot.term, state)
 
 
+def replay(store: LogStore) -> KeyValues:
+    """Return the state that results from everything on disk, also from entries that may not be committed."""
+    state = KeyValues()
+    if store.snapshot is not None:
+        state.load(unpack(store.snapshot)[1])
+    for entry in store.entries:
+        state.apply(entry.index, Command.decode(entry.data) if entry.kind == Kind.COMMAND else None)
+    return state
+
+
+def _close_gap(store: LogStore) -> None:
+    """Replace a log in which a recovery has skipped indexes by a snapshot, because Raft allows no gaps.
+
+    Only a single voter can be recovered, so all its entries are committed.
+    """
+    if store.snapshot is not None and any(entry.kind == Kind.SKIP for entry in store.entries):
+        members, _ = unpack(store.snapshot)
+        last = store.entries[-1]
+        store.replace(pack(last.index, last.term, members, replay(store).dump(last.term).state), [])
+
+
 def open_raft(
-    store: LogStore, node: int, founders: Sequence[int] | None, empty: bytes, timing: RaftTiming, seed: int
+    store: LogStore, node: int, founders: Sequence[int] | None, timing: RaftTiming, seed: int
 ) -> Raft:
     """Create the state machine from what is on disk. If the log of a founder is empty, write the first entry of the group.
 
     :raises OSError: if the first entry cannot be written
     """
+    if founders is not None and len(founders) > 1:
+        store.mark_shared()
     if founders is not None and store.snapshot is None and not store.entries:
         # Entry 1 contains the founders. Nodes that join later receive it in a snapshot.
-        store.replace(pack(1, 1, raft_members(founders), empty), [])
+        store.replace(pack(1, 1, raft_members(founders), KeyValues().dump(1).state), [])
+    _close_gap(store)
     base = None
     if store.snapshot is not None:
         members, state = unpack(store.snapshot)
@@ -60,6 +86,8 @@ def persist(store: LogStore, ready: RaftReady) -> None:
     :raises OSError: if writing failed; the messages must not be sent then
     """
     entries = [Entry(index, term, Kind(kind), data) for index, term, kind, data in ready.entries]
+    if ready.snapshot is not None or any(entry.kind == Kind.MEMBERS for entry in entries):
+        store.mark_shared()
     if ready.snapshot is not None:
         store.replace(pack(*ready.snapshot), entries)
     elif entries:

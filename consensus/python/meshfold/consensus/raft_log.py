@@ -1,4 +1,4 @@
-"""`RaftLog`: the control log of a group of several voters. An entry is committed once a majority has it on disk.
+"""`RaftLog`: the control log of a group of voters. An entry is committed once a majority has it on disk.
 
 This module drives the Raft state machine, which is written in Rust. One task writes to disk what the state machine asks for;
 then it sends messages and applies committed entries. Messages that promise nothing new, such as heartbeats, are sent at once and
@@ -6,6 +6,9 @@ never wait for the disk.
 
 If the disk of a voter is full, the voter stops sending, retries, and takes part again once it can write. If the disk fails in a
 way that leaves its content unknown, the voter stops for good: `ended` raises, and the voter has to be restarted.
+
+A single voter is a group of one. It is its own majority, so it needs no ticks, waits for its disk as long as that takes, and can
+still read while the disk is full.
 """
 
 from __future__ import annotations
@@ -14,31 +17,30 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold._native import Raft, RaftReady
-from meshfold.consensus.commands import Command
+from meshfold.consensus.commands import Command, Op
 from meshfold.consensus.disk import Disk, OsDisk
 from meshfold.consensus.key_values import KeyValues
-from meshfold.consensus.log_changes import LogChanges
 from meshfold.consensus.log_store import LogStore, Owner
 from meshfold.consensus.pace import Pace
 from meshfold.consensus.raft_disk import open_raft, pack, persist, unpack
 from meshfold.consensus.timing import LAN, RaftTiming
 from meshfold.consensus.wal import Kind
+from meshfold.core import SystemClock
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import (
     ConfigError,
     MeshfoldError,
     NoQuorum,
     NotLeader,
-    StoreDamaged,
     StoreUnavailable,
 )
-from meshfold.core.ports import Clock, LogStatus, Versioned
+from meshfold.core.ports import Change, Clock, LogStatus, Versioned
 
 __all__ = ("RaftLog", "Wire")
 
@@ -68,6 +70,13 @@ class Wire(Protocol):
         ...
 
 
+class _NoWire:
+    """The wire of a voter that stays alone."""
+
+    def send(self, to: int, data: bytes) -> None:
+        """Lose the message."""
+
+
 class _Round(NamedTuple):
     """A heartbeat round and the earliest time at which it was sent.
 
@@ -78,8 +87,8 @@ class _Round(NamedTuple):
     since_ns: int
 
 
-class RaftLog(LogChanges):
-    """A control log with several voters. Implements `meshfold.core.ports.ControlLog`.
+class RaftLog:
+    """The control log, as one of its voters keeps it. Implements `meshfold.core.ports.ControlLog`.
 
     Only the leader can read and write. The other voters raise `NotLeader`, which names the leader if it is known.
     """
@@ -105,7 +114,10 @@ class RaftLog(LogChanges):
         self._clock = clock
         self._timing = timing
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="meshfold-raft")
+        #: the state that results from the committed commands
         self.state = KeyValues()
+        #: the term of the last entry that was applied
+        self._applied_term = 0
         #: number of refused messages by reason
         self.rejected: dict[str, int] = {}
         #: waiting callers by the index of their entry; all entries are of one term
@@ -150,21 +162,13 @@ class RaftLog(LogChanges):
         :param founders: the ids of the first voters, if this node is one of them; None if it joins an existing group
         :param seed: seed of the random election timeouts; give each voter its own
         :raises ConfigError: if the folder cannot be used, belongs to another voter or group, or is open in another process
-        :raises StoreDamaged: if entries that this voter acknowledged are damaged. It must not vote under its id again
+        :raises StoreDamaged: if entries that this voter acknowledged are damaged; the error says what can be done
         """
         times = timing or RaftTiming()
         owner = Owner(node, founders, names)
+        store = LogStore(directory, disk or OsDisk(directory, names(node)), owner=owner)
         try:
-            store = LogStore(directory, disk or OsDisk(directory, names(node)), owner=owner)
-        except StoreDamaged as error:
-            # A recovery must not drop votes or acknowledged entries, because the other voters rely on them.
-            raise StoreDamaged(
-                error.what,
-                fix="restore the file, or leave this voter out: the others have all entries, and continue without it",
-                **error.fields,
-            ) from error
-        try:
-            raft = open_raft(store, node, founders, KeyValues().dump(1).state, times, seed)
+            raft = open_raft(store, node, founders, times, seed)
             log = cls(directory, store, raft, group=group, names=names, wire=wire, clock=clock, timing=times)
             if store.snapshot is not None:
                 log.state.load(unpack(store.snapshot)[1])
@@ -176,6 +180,28 @@ class RaftLog(LogChanges):
         except BaseException:
             store.close()
             raise
+        return log
+
+    @classmethod
+    def alone(cls, directory: Path, *, disk: Disk | None = None) -> RaftLog:
+        """Open and start a log whose only voter is this process, for example in a test. Raises as `open`.
+
+        Call it in a running event loop, and `close` the log when you are done.
+
+        :param directory: the folder of the log; it is created if it does not exist
+        :param disk: the disk to use; None uses the file system
+        """
+        log = cls.open(
+            directory,
+            node=1,
+            names="voter-{}".format,
+            founders=(1,),
+            wire=_NoWire(),
+            clock=SystemClock(),
+            seed=1,
+            disk=disk,
+        )
+        log.start()
         return log
 
     def start(self) -> None:
@@ -232,6 +258,22 @@ class RaftLog(LogChanges):
     def _takes_part(self) -> bool:
         return not self._closed and self._failure is None and self._disk_trouble is None
 
+    @property
+    def _is_alone(self) -> bool:
+        """Whether this voter leads a group without other members. A full disk does not change that."""
+        running = not self._closed and self._failure is None
+        return running and self._raft.role == "leader" and self.has_members([self._raft.id])
+
+    @property
+    def _patience_s(self) -> float | None:
+        """How long a caller waits for a majority; None for no limit."""
+        return None if self._is_alone else WAIT_S
+
+    async def wait_for_company(self) -> None:
+        """Return when the group has other members than this voter. Until then nobody has to be watched."""
+        while self._is_alone:
+            await self._changed.wait()
+
     def _react(self) -> None:
         """Do what needs no disk, at once after each input."""
         raft = self._raft
@@ -258,6 +300,9 @@ class RaftLog(LogChanges):
 
     async def _tick(self) -> None:
         while True:
+            if self._is_alone:
+                await self.wait_for_company()
+                self._last_tick_ns = self._led_ns = self._clock.now()[1]
             await asyncio.sleep(self._timing.tick_ms / 1000)
             now_ns = self._clock.now()[1]
             self._pace.note(now_ns - self._last_tick_ns - self._timing.tick_ns, now_ns)
@@ -277,7 +322,8 @@ class RaftLog(LogChanges):
                 await self._input.wait()
                 self._input.clear()
                 while (ready := self._raft.ready()) is not None:
-                    await self._persist(loop, ready)
+                    if ready.entries or ready.snapshot is not None or ready.hard_state is not None:
+                        await self._persist(loop, ready)
                     self._do(ready)
                 await self._compact(loop)
                 changed = self._changed
@@ -287,7 +333,7 @@ class RaftLog(LogChanges):
             self._end(
                 StoreUnavailable(
                     f"the control log in {self._directory} cannot be written: {error.strerror or error}",
-                    fix="restart this voter when its disk works again; the others continue without it",
+                    fix="restart this voter when its disk works again; a majority of others continues without it",
                     path=str(self._directory),
                     because="unsure",
                 )
@@ -340,7 +386,8 @@ class RaftLog(LogChanges):
             self._wire.send(to, data)
         if ready.snapshot is not None:
             self.state.load(unpack(pack(*ready.snapshot))[1])
-        for index, _, kind, data in ready.committed:
+        for index, term, kind, data in ready.committed:
+            self._applied_term = term
             command = Command.decode(data) if kind == Kind.COMMAND else None
             result = self.state.apply(index, command)
             waiting = self._commands.pop(index, None)
@@ -412,7 +459,10 @@ class RaftLog(LogChanges):
         self._ended.set()
 
     async def ended(self) -> None:
-        """Return when the log is closed. Raises the same errors as `LogChanges.ended`."""
+        """Return when the log is closed.
+
+        :raises StoreUnavailable: if its disk failed and this voter has to be restarted
+        """
         await self._ended.wait()
         if self._failure is not None:
             raise self._failure
@@ -421,7 +471,7 @@ class RaftLog(LogChanges):
         """Return why this voter cannot commit anything at the moment, or None."""
         if (disk := self.disk_trouble()) is not None:
             return disk
-        if self._clock.now()[1] - self._led_ns > LEADERLESS_NS:
+        if not self._is_alone and self._clock.now()[1] - self._led_ns > LEADERLESS_NS:
             return "no leader of the voters is known"
         return None
 
@@ -436,7 +486,12 @@ class RaftLog(LogChanges):
         )
 
     def _no_quorum(self, why: str) -> NoQuorum:
-        return NoQuorum(f"group {self._group}: {why}", fix="try again shortly", group=self._group)
+        fix = "try again shortly"
+        if self._failure is not None:
+            fix = "restart the voter"
+        elif self._disk_trouble is not None:
+            fix = "free some disk space and try again"
+        return NoQuorum(f"group {self._group}: {why}", fix=fix, group=self._group)
 
     def _not_leader(self) -> NotLeader:
         leader = self._raft.leader
@@ -469,6 +524,8 @@ class RaftLog(LogChanges):
         command.check()
         async with self._turns:
             self._check()
+            if (index := self.state.done(command)) is not None:
+                return index
             with self.state.room_for(command):
                 return await self._commit(command)
 
@@ -476,7 +533,7 @@ class RaftLog(LogChanges):
         waiting: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         index: int | None = None
         try:
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(self._patience_s):
                 while (index := self._raft.propose(command.encode())) is None:
                     # The leadership is being transferred, or too many entries are in flight.
                     await asyncio.sleep(RETRY_S)
@@ -499,13 +556,16 @@ class RaftLog(LogChanges):
         :raises NotLeader: if another voter leads
         :raises NoQuorum: if a majority did not answer in time
         """
+        if self._is_alone and self._applied_term == self._raft.term:
+            # Nobody else can have committed anything, and this voter applies each entry before it acknowledges it.
+            return
         async with self._turns:
             self._check()
             self._contexts += 1
             context = self._contexts
             waiting: asyncio.Future[int] = asyncio.get_running_loop().create_future()
             try:
-                async with asyncio.timeout(WAIT_S):
+                async with asyncio.timeout(self._patience_s):
                     while not self._raft.read_index(context):
                         await asyncio.sleep(RETRY_S)
                         self._check()
@@ -519,6 +579,35 @@ class RaftLog(LogChanges):
                 raise self._no_quorum("no majority answered in time") from None
             finally:
                 self._reads.pop(context, None)
+
+    async def put(self, key: str, value: bytes) -> int:
+        """Write a value and return the log index. Durable on return. Raises the same errors as `submit`."""
+        index = await self.submit(Command(Op.PUT, key, value))
+        assert index is not None
+        return index
+
+    async def delete(self, key: str) -> int:
+        """Remove a key and return the log index. Raises the same errors as `submit`."""
+        index = await self.submit(Command(Op.DELETE, key))
+        assert index is not None
+        return index
+
+    async def compare_and_set(self, key: str, value: bytes, version: int) -> int | None:
+        """Write a value only if the key has this version. Version 0 means that the key does not exist.
+
+        Returns the log index, or None if the key has another version. Raises the same errors as `submit`.
+        """
+        return await self.submit(Command(Op.COMPARE_AND_SET, key, value, version))
+
+    def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
+        """Yield the committed changes of keys that begin with `prefix`, in order and without gaps, until the log is closed.
+
+        Changes arrive when this voter learns of them. If `after` is older than the changes that are kept, current values are
+        yielded first in their place.
+
+        :param after: yield only changes with a higher log index
+        """
+        return self.state.watch(prefix, after)
 
     async def get(self, key: str) -> Versioned | None:
         """Return the current value of a key, or None. Raises the same errors as `snapshot`."""
@@ -545,13 +634,15 @@ class RaftLog(LogChanges):
     @property
     def leader(self) -> int | None:
         """The id of the leader that this voter knows, or None."""
-        return self._raft.leader if self._takes_part else None
+        return self._raft.leader if self._takes_part or self._is_alone else None
 
     def may_answer(self) -> bool:
         """Return whether this voter is certain to be the only leader.
 
         That is so if a majority answered a heartbeat that was sent less than the duration of a lease ago.
         """
+        if self._is_alone:
+            return True
         if not self._takes_part or self._raft.role != "leader":
             return False
         if self._raft.members[0] == [self._raft.id]:

@@ -27,7 +27,7 @@ from meshfold.mesh.voter.policy_store import PolicyStore
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.mesh.voter.roster_handlers import RosterHandlers
 from meshfold.mesh.voter.shared_keys import SharedKeys
-from meshfold.mesh.voter.voter_log import VoterLog, group_folder, is_solo, open_group, open_solo
+from meshfold.mesh.voter.voter_log import group_folder, open_group
 from meshfold.security import Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")
@@ -44,7 +44,9 @@ class Control:
         runtime: Runtime,
         authority: AuthorityFolder,
         responder: Responder,
-        log: VoterLog,
+        log: RaftLog,
+        raft: RaftTransport,
+        signing: PolicySigning,
         policy_store: PolicyStore,
     ) -> None:
         self._runtime = runtime
@@ -52,15 +54,13 @@ class Control:
         self.policy_store = policy_store
         self.members = MemberRegistry(runtime, log, lambda: policy_store.record.revoked)
         self.log_handlers = LogHandlers(runtime, responder, log)
-        may_answer = log.may_answer if isinstance(log, RaftLog) else lambda: True
-        elections = Elections(log, runtime.clock.physical, may_answer=may_answer)
+        elections = Elections(log, runtime.clock.physical, may_answer=log.may_answer)
         self._elections = ElectionHandlers(runtime, responder, elections)
         RosterHandlers(runtime, responder, elections)
         self.authority = authority
         self.renewal = CredentialRenewal(runtime, log, authority)
-        #: None with a `SoloLog`
-        self.signing: PolicySigning | None = None
-        self._raft: RaftTransport | None = None
+        self.signing = signing
+        self._raft = raft
         responder.answers("group_leader", self.group_leader)
         responder.answers("group_step_down", self.group_step_down)
         responder.answers("raft_channel", self.raft_channel)
@@ -71,7 +71,7 @@ class Control:
     ) -> Control:
         """Open the log and the keys of this voter. They are created on first use.
 
-        Of several voters, the one that leads makes sure that it has the newest log and all keys before it decides anything.
+        The voter that leads makes sure that it has the newest log and all keys before it decides anything.
 
         :raises StoreDamaged: if acknowledged entries of the log are damaged
         :raises ConfigError: if another process uses the log, or this identity has voted and its log is gone
@@ -80,16 +80,6 @@ class Control:
         state_dir = runtime.context.state_dir
         authority = AuthorityFolder.open(runtime.context.authority_dir or state_dir / "authority")
         grace_ms = authority.first_grace_ms()
-        if is_solo(runtime):
-            path = state_dir / "voter" / "keys"
-            log = await asyncio.to_thread(open_solo, state_dir, runtime.identity)
-            store = await asyncio.to_thread(KeyStore.load if path.exists() else KeyStore.generate, path)
-            tree = KeyTree(runtime.context.cluster, store)
-            policy_store = PolicyStore(
-                runtime, policy_sync, log, tree, SharedKeys(store, log), None, grace_ms
-            )
-            await policy_store.restore()
-            return cls(runtime, authority, responder, log, policy_store)
         raft = RaftTransport(GROUP, runtime, requester)
         group = await asyncio.to_thread(open_group, runtime, raft)
         folder = group_folder(state_dir, runtime.identity)
@@ -99,22 +89,22 @@ class Control:
         shared = SharedKeys(store, group)
         signing = PolicySigning(runtime, requester, responder, group, tree, shared, folder / "signed")
         policy_store = PolicyStore(runtime, policy_sync, group, tree, shared, signing, grace_ms)
-        control = cls(runtime, authority, responder, group, policy_store)
-        control.signing = signing
-        control._raft = raft
+        control = cls(runtime, authority, responder, group, raft, signing, policy_store)
         control.allow_replicas()
         try:
             await raft.listen(group)
+            group.start()
+            if len(runtime.known_voters.replicas) == 1 and group.has_members([raft_id(runtime.identity.tag)]):
+                # Nobody has to be waited for, so the policy is in force before the first query.
+                await policy_store.lead()
         except BaseException:
             await control.close()
             raise
-        group.start()
         return control
 
     def allow_replicas(self) -> None:
         """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
-        if isinstance(self.log, RaftLog):
-            self.log.allow([raft_id(tag) for tag in self._runtime.known_voters.replicas])
+        self.log.allow([raft_id(tag) for tag in self._runtime.known_voters.replicas])
 
     @property
     def leads(self) -> bool:
@@ -171,9 +161,9 @@ class Control:
         if group != GROUP:
             return election_row(group, await self._elections.step_down(sender, {"name": group}))
         require_admin(self._runtime.book, sender, "make a voter step down")
-        if isinstance(self.log, RaftLog) and len(self._runtime.voters) > 1:
+        if len(self._runtime.voters) > 1:
             before = self.status()
-            await self._hand_over(self.log)
+            await self._hand_over()
             return before
         raise WiringError(
             f"{GROUP} has one voter, {self._runtime.identity.name}: nobody could take over",
@@ -181,7 +171,7 @@ class Control:
             item=GROUP,
         )
 
-    async def _hand_over(self, log: RaftLog) -> None:
+    async def _hand_over(self) -> None:
         """Transfer the leadership to the first voter that takes it. Voters that are alive are tried first.
 
         The order begins after this voter, so that repeated calls reach every voter.
@@ -192,7 +182,7 @@ class Control:
         others.sort(key=lambda one: not runtime.directory.alive(one.tag))
         for voter in others:
             try:
-                await log.transfer(raft_id(voter.tag))
+                await self.log.transfer(raft_id(voter.tag))
                 return
             except NoQuorum:
                 if voter is others[-1]:
@@ -200,21 +190,16 @@ class Control:
 
     async def leave(self) -> None:
         """Before this voter stops: let another one lead at once, instead of after an election timeout."""
-        if isinstance(self.log, RaftLog) and self.leads:
+        if self.leads:
             with contextlib.suppress(NotLeader, NoQuorum, ConfigError, TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
-                    await self._hand_over(self.log)
+                    await self._hand_over()
 
     async def close(self) -> None:
         """Close the log, and the connections to the other voters."""
-        if self.signing is not None:
-            await self.signing.close()
-        if isinstance(self.log, RaftLog):
-            await self.log.close()
-        else:
-            self.log.close()
-        if self._raft is not None:
-            await self._raft.close()
+        await self.signing.close()
+        await self.log.close()
+        await self._raft.close()
 
 
 class LeaderHandlers:

@@ -13,6 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
+from meshfold.consensus import RaftLog
 from meshfold.core import escape_token
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.enrolment import AuthorityFolder, capabilities_for
@@ -24,7 +25,6 @@ from meshfold.mesh.member.enrolment.local_enrolment import (
     sign_login,
 )
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, Identity
 
 __all__ = (
@@ -64,7 +64,7 @@ def logged_grant(raw: bytes) -> Grant:
     return Grant.parse(raw)
 
 
-def logged_grants(log: VoterLog, node_pub: bytes) -> list[Grant]:
+def logged_grants(log: RaftLog, node_pub: bytes) -> list[Grant]:
     """All grants of a node, also expired and revoked ones, as far as this voter has applied the log."""
     # Avoids parsing most of the grants of others.
     naming = (
@@ -92,7 +92,7 @@ def is_default(grant: Grant, member: Identity) -> bool:
 class CredentialRenewal:
     """Renews credentials at one voter."""
 
-    def __init__(self, runtime: Runtime, log: VoterLog, authority: AuthorityFolder) -> None:
+    def __init__(self, runtime: Runtime, log: RaftLog, authority: AuthorityFolder) -> None:
         self._runtime = runtime
         self._log = log
         self._authority = authority

@@ -11,12 +11,12 @@ import asyncio
 import json
 from typing import Final
 
+from meshfold.consensus import RaftLog
 from meshfold.mesh.member.enrolment.local_enrolment import operator_of
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked, logged_grant
 from meshfold.mesh.voter.policy_store import NEXT_KEY
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, IssuerCertificate
 
 __all__ = ("FormerIssuers", "copies_of")
@@ -29,7 +29,7 @@ SERVED_KEY: Final = "voters/handover"
 HANDOVER_S: Final = 60.0
 
 
-def copies_of(log: VoterLog, hashes: set[bytes]) -> set[bytes]:
+def copies_of(log: RaftLog, hashes: set[bytes]) -> set[bytes]:
     """The hashes of these grants, of their copies and of their originals. They are revoked together."""
     pairs = [
         {bytes.fromhex(key.removeprefix(COPIES)), logged_grant(saved.value).hash}

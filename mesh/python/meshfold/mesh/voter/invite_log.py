@@ -10,11 +10,11 @@ import hashlib
 from typing import Final
 
 import msgspec
+from meshfold.consensus import RaftLog
 from meshfold.core.errors import NoQuorum
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite
 from meshfold.mesh.protocol.subjects import GROUP
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import seal_secret, unseal_secret
 
 __all__ = ("InviteLog",)
@@ -26,7 +26,7 @@ USES: Final = "invite-use/"
 class InviteLog:
     """The invites of the control log. Reads see what this voter has applied; writes raise as the log."""
 
-    def __init__(self, log: VoterLog, authority: AuthorityFolder) -> None:
+    def __init__(self, log: RaftLog, authority: AuthorityFolder) -> None:
         self._log = log
         self._key = hashlib.sha256(
             b"MF1 invites\0" + authority.issuer.enrol_private.private_bytes_raw()

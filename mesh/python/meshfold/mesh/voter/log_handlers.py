@@ -15,7 +15,7 @@ from collections import Counter, OrderedDict
 from dataclasses import dataclass
 from typing import Any, Final
 
-from meshfold.consensus import Command, Op
+from meshfold.consensus import Command, Op, RaftLog
 from meshfold.consensus.usage import APP_PREFIX, owner_of
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, GrantDenied, QueueFull, WiringError
@@ -26,7 +26,6 @@ from meshfold.mesh.member.authorization import administers
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Identity
 
 __all__ = ("LogHandlers",)
@@ -72,7 +71,7 @@ class _Snapshot:
 class LogHandlers:
     """Answers queries about the log of this voter."""
 
-    def __init__(self, runtime: Runtime, responder: Responder, log: VoterLog) -> None:
+    def __init__(self, runtime: Runtime, responder: Responder, log: RaftLog) -> None:
         self._log = log
         self._book = runtime.book
         self._held: Counter[bytes] = Counter()

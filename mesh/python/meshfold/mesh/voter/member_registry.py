@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Identity
 
 __all__ = ("PREFIX", "MemberRegistry")
@@ -27,7 +27,7 @@ class MemberRegistry:
     :param revoked: keys and grants that the policy in force revokes
     """
 
-    def __init__(self, runtime: Runtime, log: VoterLog, revoked: Callable[[], frozenset[bytes]]) -> None:
+    def __init__(self, runtime: Runtime, log: RaftLog, revoked: Callable[[], frozenset[bytes]]) -> None:
         self._runtime = runtime
         self._log = log
         self._revoked = revoked

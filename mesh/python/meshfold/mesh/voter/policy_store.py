@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Final
 
+from meshfold.consensus import RaftLog
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, NoQuorum, QueueFull, WiringError
 from meshfold.core.model.registry import FrameKind
@@ -31,7 +32,6 @@ from meshfold.mesh.voter.policy_rules import (
 from meshfold.mesh.voter.policy_signing import PolicySigning
 from meshfold.mesh.voter.shared_keys import PREFIX as KEYS_PREFIX
 from meshfold.mesh.voter.shared_keys import SharedKeys
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, voters_hash
 from meshfold.security.codec import Reader
 from meshfold.security.epochs import DEPTH, OUTSIDE
@@ -62,7 +62,7 @@ DECLARED_MAX: Final = 512
 class PolicyStore:
     """Changes the policy record, and distributes what follows from it. One change at a time.
 
-    :param signing: collects the signatures of the other voters; None if this is the only one
+    :param signing: collects the signatures of the other voters
     :param grace_ms: the grace period of the first record
     """
 
@@ -70,10 +70,10 @@ class PolicyStore:
         self,
         runtime: Runtime,
         policy_sync: PolicySync,
-        log: VoterLog,
+        log: RaftLog,
         tree: KeyTree,
         shared: SharedKeys,
-        signing: PolicySigning | None,
+        signing: PolicySigning,
         grace_ms: int,
     ) -> None:
         self._runtime = runtime
@@ -97,29 +97,12 @@ class PolicyStore:
         #: key packets made since the start
         self.packets = 0
 
-    async def restore(self) -> None:
-        """Read the record from the log. Sign it again if the voters have changed."""
-        saved = await self._log.get(POLICY_KEY)
-        if saved is not None:
-            self.record = PolicyRecord.parse(saved.value)
-            self._version = saved.version
-        if saved is None or self.record.voters != voters_hash(self._runtime.voters):
-            await self.change(lambda record: record)
-        else:
-            self._runtime.book.set_policy(self.record.policy)
-        await self._remember()
-        await asyncio.to_thread(self.erase_shredded, self.record)
-
     async def lead(self) -> None:
         """Return when this voter may decide: it leads, has the newest record, and holds every key that the log lists.
-
-        A single voter may always decide.
 
         :raises NotLeader: if another voter leads
         :raises NoQuorum: if no majority answers, or none of the voters that answer has a missing key
         """
-        if self._signing is None:
-            return
         # The read proves the leadership. It is outside the lock, so that concurrent callers share a round of heartbeats.
         await self._log.get(POLICY_KEY)
         async with self._leading:
@@ -135,7 +118,7 @@ class PolicyStore:
             if self._version == 0 or not self.is_current:
                 await self._change(lambda record: record)
             elif not noted:
-                # The log was that of a single voter, which lists no keys.
+                # A rebuilt log lists no keys.
                 await self._shared.note()
             await self._remember()
             self._verified_term = term
@@ -215,15 +198,12 @@ class PolicyStore:
                 new = replace(
                     made, log_index=log_index, voters=voters_hash(self._runtime.voters), signatures=()
                 )
-                if self._signing is None:
-                    new = replace(new, signatures=(new.sign(self._runtime.keys),))
-                else:
-                    signed, floor = await self._signing.collect(new)
-                    if signed is None:
-                        continue
-                    new = signed
-                    # A majority holds the keys, so they may be used.
-                    await self._shared.note()
+                signed, floor = await self._signing.collect(new)
+                if signed is None:
+                    continue
+                new = signed
+                # A majority holds the keys, so they may be used.
+                await self._shared.note()
                 index = await self._log.compare_and_set(POLICY_KEY, new.encode(), self._version)
                 if index is not None:
                     self.record = new

@@ -100,6 +100,7 @@ class RaftTransport:
         """Replace a leader whose connection to the server has ended, without waiting for the election timeout."""
         loop = self._runtime.loop
         while True:
+            await log.wait_for_company()
             left_s = self._heard_s + PROBE_S - loop.time()
             await asyncio.sleep(left_s if left_s > 0 else PROBE_S)
             leader = log.leader

@@ -17,7 +17,7 @@ from typing import Final
 
 from meshfold.consensus import Command, Op
 from meshfold.consensus.key_values import KeyValues
-from meshfold.consensus.new_group import read_replica, write_group
+from meshfold.consensus.repair import read_replica, write_group
 from meshfold.core import SystemClock
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.clocks import HybridClock
@@ -39,7 +39,7 @@ from meshfold.mesh.voter.policy_rules import shreddable_below
 from meshfold.mesh.voter.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.mesh.voter.shared_keys import PREFIX as KEYS
-from meshfold.mesh.voter.voter_log import convert_solo, group_folder, open_solo
+from meshfold.mesh.voter.voter_log import group_folder
 from meshfold.security import Epochs, KeyStore, KeyTree, PolicyRecord, Raise, voters_hash
 from meshfold.security.voter_list import Voter, VoterList
 
@@ -103,8 +103,6 @@ def rebuild(
             authority.renew(lock, now_ms)
         voter = Voter(identity, authority.issuer.certificate)
         voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
-        if known.number == 0 and len(known.voters) == 1:
-            convert_solo(context.state_dir, identity)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
         record = _policy(seen, own, tree, {one.node_pub for one in lost}, now_ms)
         _rewrite(state, record, voters)
@@ -130,17 +128,9 @@ def _enrolment(context: Context, name: str, now_ms: int) -> Enrolment:
 
 def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValues, int]:
     path = group_folder(state_dir, own.identity) / "raft"
-    if own.identity.tag not in known.by_tag:
+    if own.identity.tag not in known.by_tag or not path.exists():
         raise _no_voter(own.identity.name)
-    if path.exists():
-        state, term = read_replica(path, raft_id(own.identity.tag))
-    elif (state_dir / "voter" / "log").exists():
-        with contextlib.closing(open_solo(state_dir, own.identity)) as log:
-            state = log.state
-            term = log.status().term
-    else:
-        state = KeyValues()
-        term = 0
+    state, term = read_replica(path, raft_id(own.identity.tag))
     if POLICY_KEY not in state.values:
         raise _no_voter(own.identity.name)
     return state, term

@@ -14,9 +14,9 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from meshfold.consensus import RaftLog
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Versioned
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Epochs, KeyStore
 from meshfold.security.key_store import MEMBERS_KEPT
 
@@ -45,7 +45,7 @@ def shredded_names(epochs: Epochs) -> frozenset[str]:
 class SharedKeys:
     """Compares the key store of one voter with the digests in the log."""
 
-    def __init__(self, store: KeyStore, log: VoterLog) -> None:
+    def __init__(self, store: KeyStore, log: RaftLog) -> None:
         self._store = store
         self._log = log
 

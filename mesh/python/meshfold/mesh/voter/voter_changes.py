@@ -110,8 +110,6 @@ class VoterChanges:
         known.take(VoterState(proposals=(proposal.encode(),)))
         await self._voter_list.save()
         await self._voter_list.publish()
-        if not isinstance(log, RaftLog):
-            return f"{self._runtime.name} prepares its log for several voters"
         added = [one for one in proposal.identities if one.tag not in known.by_tag]
         await self._set_members(log, known.voters, added)
         ready = [one for one, _ in await self._ask_each(proposal.identities, "voter_ready")]
@@ -135,7 +133,7 @@ class VoterChanges:
         """
         log = self._control.log
         store = self._control.policy_store
-        if not isinstance(log, RaftLog) or NEXT_KEY not in log.state.values or not self._control.leads:
+        if NEXT_KEY not in log.state.values or not self._control.leads:
             return
         async with self._changing:
             saved = await log.get(NEXT_KEY)
@@ -215,8 +213,7 @@ class VoterChanges:
     async def ready(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `voter_ready` when this voter has the log up to an index, and every key that it lists."""
         await self._follow(sender, args)
-        if self._control.signing is not None:
-            await self._control.signing.catch_up()
+        await self._control.signing.catch_up()
         return {}
 
     async def sign(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:

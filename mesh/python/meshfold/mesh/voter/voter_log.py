@@ -1,8 +1,4 @@
-"""The files of a voter. A mesh that never had more than one voter uses a `SoloLog`, every other one a `RaftLog`.
-
-voter/log, voter/keys                       the only voter
-voter/TAG/raft, voter/TAG/keys, .../signed  one of several; voters on one machine have separate folders
-"""
+"""The files of a voter: `voter/TAG/raft`, `voter/TAG/keys` and `voter/TAG/signed`. Voters on one machine have separate folders."""
 
 from __future__ import annotations
 
@@ -10,10 +6,9 @@ import os
 import shutil
 from pathlib import Path
 
-from meshfold.consensus import RaftLog, SoloLog, Wire
-from meshfold.consensus.new_group import write_group
+from meshfold.consensus import RaftLog, Wire
+from meshfold.consensus.log_store import SHARED
 from meshfold.core.errors import ConfigError
-from meshfold.core.files import sync_path
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.subjects import GROUP
@@ -21,61 +16,23 @@ from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.security import Identity
 from meshfold.security.keys import destroy
 
-__all__ = ("VoterLog", "convert_solo", "erase_keys", "group_folder", "is_solo", "open_group", "open_solo")
-
-VoterLog = SoloLog | RaftLog
-
-
-def is_solo(runtime: Runtime) -> bool:
-    """Whether the mesh has one voter, and nobody ever proposed another."""
-    return runtime.known_voters.number == 0 and len(runtime.known_voters.replicas) == 1
+__all__ = ("erase_keys", "group_folder", "open_group")
 
 
 def group_folder(state_dir: Path, identity: Identity) -> Path:
-    """The folder of one of several voters."""
+    """The folder of a voter."""
     return state_dir / "voter" / identity.tag.hex()
 
 
-def _other_founders(folder: Path, had: str) -> ConfigError:
-    return ConfigError(
-        f"{folder} holds the log of a mesh with {had}",
-        fix="start it with the voters it was founded with; `meshfold voter add` and `remove` change them",
-        item=str(folder),
-    )
-
-
-def open_solo(state_dir: Path, identity: Identity) -> SoloLog:
-    """Open the log of the only voter. Raises as `SoloLog.open`, also if the mesh has several voters."""
-    folder = state_dir / "voter"
-    if (group_folder(state_dir, identity) / "raft").exists():
-        raise _other_founders(folder, "several voters")
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    return SoloLog.open(folder / "log", group=GROUP, node=identity.name, number=raft_id(identity.tag))
-
-
-def convert_solo(state_dir: Path, identity: Identity) -> None:
-    """Turn the log of the only voter into a Raft group of one, with the same state and indexes. It continues after a crash.
-
-    :raises OSError: if the disk cannot be written; otherwise as `open_solo`
-    """
-    solo = state_dir / "voter"
-    folder = group_folder(state_dir, identity)
-    if not (solo / "log").exists():
-        return
-    if not (folder / "raft").exists():
-        folder.mkdir(exist_ok=True, mode=0o700)
-        shutil.rmtree(folder / "raft.new", ignore_errors=True)
-        log = open_solo(state_dir, identity)
-        try:
-            write_group(folder / "raft.new", raft_id(identity.tag), log.state, log.status().term)
-        finally:
-            log.close()
-        (folder / "raft.new").rename(folder / "raft")
-    if (solo / "keys").exists():
-        (solo / "keys").rename(folder / "keys")
-    sync_path(folder)
-    sync_path(solo)
-    shutil.rmtree(solo / "log")
+def _refuse_log_of_one(state_dir: Path) -> None:
+    """Return unless a single voter has kept its log here. Several new voters would outvote it, and start from nothing."""
+    for snapshot in state_dir.glob("voter/*/raft/snapshot.*"):
+        if not (snapshot.parent / SHARED).exists():
+            raise ConfigError(
+                f"{state_dir / 'voter'} holds the log of a mesh with one voter",
+                fix="start it with the voters it was founded with; `meshfold voter add` and `remove` change them",
+                item=str(state_dir / "voter"),
+            )
 
 
 def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
@@ -89,20 +46,20 @@ def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
     state_dir = runtime.context.state_dir
     founders = None
     if runtime.known_voters.number == 0 and runtime.is_voter:
-        if len(runtime.voters) == 1:
-            convert_solo(state_dir, identity)
-        elif (state_dir / "voter" / "log").exists():
-            raise _other_founders(state_dir / "voter", "one voter")
-        else:
-            founders = sorted(raft_id(one.tag) for one in runtime.voters)
+        founders = sorted(raft_id(voter.tag) for voter in runtime.voters)
+        if len(founders) > 1:
+            _refuse_log_of_one(state_dir)
     path = group_folder(state_dir, identity) / "raft"
     mark = runtime.store.restart_state.folder / "voted"
     # A voter that is no founder got its log as a learner.
     has_voted = mark.exists() or (runtime.is_voter and founders is None)
     if has_voted and not (path / "state").exists():
+        replacement = f"join a new node, and run `meshfold voter replace {identity.name} NEW`"
+        if len(runtime.voters) == 1:
+            replacement = "restore a backup with `meshfold restore`"
         raise ConfigError(
             f"{identity.name} has voted, and its log {path} is gone: under the same identity it could vote otherwise",
-            fix=f"put the folder back; or join a new node, and run `meshfold voter replace {identity.name} NEW`",
+            fix=f"put the folder back; or {replacement}",
             item=str(path),
         )
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from meshfold.consensus import SoloLog
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
@@ -15,7 +14,7 @@ from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.voter.voter_log import erase_keys, group_folder, is_solo
+from meshfold.mesh.voter.voter_log import erase_keys, group_folder
 from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Identity
 from meshfold.security.voter_list import VoterList
@@ -82,7 +81,7 @@ class VoterRole:
         runtime = self._runtime
         services = self._services
         if (control := services.control) is not None:
-            if self._is_replica and isinstance(control.log, SoloLog) == is_solo(runtime):
+            if self._is_replica:
                 control.allow_replicas()
                 return
             await self._voter_list.save()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from meshfold.core.errors import ConfigError
@@ -26,37 +26,25 @@ def recover(
 
     Example: meshfold recover ./mesh --recover-to 4891
     """
-    from meshfold.consensus import SoloLog
+    from meshfold.consensus.repair import discard_damage
 
-    if next(folder.glob("voter/*/raft"), None) is not None:
-        raise ConfigError(
-            f"{folder} is of one of several voters: what it acknowledged cannot be given up, the others count on it",
-            fix="leave it out: a majority of the others has everything",
-            item=str(folder),
-        )
-    found = next((path for path in (folder / "voter" / "log", folder) if (path / "state").exists()), None)
-    if found is None:
+    logs = [path for path in (*folder.glob("voter/*/raft"), folder) if any(path.glob("log.*"))]
+    if not logs:
         raise ConfigError(
             f"there is no control log in {folder}",
             fix="name the folder that `up --dir` or `node run --dir` was given",
             item=str(folder),
         )
-    log = SoloLog.open(found, node="recover", recover_to=recover_to)
-    try:
-        status = log.status()
-        document: dict[str, Any] = {
-            "log": str(found),
-            "term": status.term,
-            "commit": status.commit,
-            "keys": len(log.state.values),
-        }
-    finally:
-        log.close()
-
-    def lines(done: dict[str, Any]) -> list[str]:
-        return [
-            f"{done['log']}: {done['keys']} keys are left, the next entry is {done['commit'] + 1}",
-            "compare `meshfold grant ls` with what you know: later grants and revocations are gone",
-        ]
-
-    emit(document, as_json=as_json, lines=lines)
+    if len(logs) > 1:
+        raise ConfigError(
+            f"{folder} has the logs of several voters",
+            fix="name the folder of the damaged log",
+            item=str(folder),
+        )
+    state, term = discard_damage(logs[0], recover_to)
+    document = {"log": str(logs[0]), "term": term, "commit": state.applied, "keys": len(state.values)}
+    lines = [
+        f"{logs[0]}: {len(state.values)} keys are left, the next entry is {state.applied + 1}",
+        "compare `meshfold grant ls` with what you know: later grants and revocations are gone",
+    ]
+    emit(document, as_json=as_json, lines=lambda _: lines)

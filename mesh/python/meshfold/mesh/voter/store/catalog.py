@@ -15,11 +15,11 @@ from __future__ import annotations
 from typing import Any, Final, TypeVar
 
 import msgspec
+from meshfold.consensus import RaftLog
 from meshfold.mesh.store.messages import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.store.usage import Usage
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, Identity, PolicyRecord
 from meshfold.security.grant_book import Policy
 
@@ -62,7 +62,7 @@ class RouteRecord(msgspec.Struct, frozen=True):
 class Catalog:
     """Reads this voter's copy of the records, which may be behind unless it leads. Changes raise as `ControlLog.put`."""
 
-    def __init__(self, log: VoterLog) -> None:
+    def __init__(self, log: RaftLog) -> None:
         self._log = log
 
     def _get(self, key: str, kind: type[T]) -> T | None:

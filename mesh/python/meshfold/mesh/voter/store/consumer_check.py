@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshfold.consensus import RaftLog
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment.link_grants import carries
@@ -15,7 +16,6 @@ from meshfold.mesh.voter.credential_renewal import is_revoked, logged_grants
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.stream import Stream
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Grant, Identity
 from meshfold.security.capability import pattern_covers
 from meshfold.security.identity import SKEW_MS
@@ -29,7 +29,7 @@ CHECK_S: Final = 60.0
 class ConsumerCheck:
     """Checks the consumers at the voter that leads: when it begins to lead, after a revocation, on request, and regularly."""
 
-    def __init__(self, runtime: Runtime, log: VoterLog, catalog: Catalog, stream: Stream) -> None:
+    def __init__(self, runtime: Runtime, log: RaftLog, catalog: Catalog, stream: Stream) -> None:
         self._runtime = runtime
         self._log = log
         self._catalog = catalog

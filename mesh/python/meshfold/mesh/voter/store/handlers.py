@@ -8,7 +8,7 @@ import os
 from typing import Any, Final
 
 import msgspec
-from meshfold.consensus import Token
+from meshfold.consensus import RaftLog, Token
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError, WouldBlock
@@ -46,7 +46,6 @@ from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.scrubber import Scrubber
 from meshfold.mesh.voter.store.stream import Stream
 from meshfold.mesh.voter.store.usage import Usage
-from meshfold.mesh.voter.voter_log import VoterLog
 from meshfold.security import Identity
 from meshfold.security.capability import matches, pattern_covers
 from meshfold.security.leadership import check_leadership
@@ -72,7 +71,7 @@ SEARCH_MAX: Final = 32
 class StoreHandlers:
     """The durable routes at one voter."""
 
-    def __init__(self, runtime: Runtime, handlers: Handlers, log: VoterLog) -> None:
+    def __init__(self, runtime: Runtime, handlers: Handlers, log: RaftLog) -> None:
         self._runtime = runtime
         self._catalog = Catalog(log)
         self._stream = Stream(runtime)

@@ -1,4 +1,4 @@
-"""Begins a Raft group of one voter from an existing state: when a single voter gets company, or a majority is lost for good."""
+"""Repairs the log of a stopped voter: when its end is damaged, or a majority of the voters is lost for good."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ import contextlib
 from pathlib import Path
 
 from meshfold._native import raft_members
-from meshfold.consensus.commands import Command
-from meshfold.consensus.disk import OsDisk
+from meshfold.consensus.disk import Disk, OsDisk
 from meshfold.consensus.key_values import KeyValues
 from meshfold.consensus.log_store import LogStore, Owner
-from meshfold.consensus.raft_disk import pack, unpack
-from meshfold.consensus.wal import Kind
+from meshfold.consensus.raft_disk import pack, replay
 
-__all__ = ("read_replica", "write_group")
+__all__ = ("discard_damage", "read_replica", "write_group")
 
 
 def _open(directory: Path, node: int) -> contextlib.closing[LogStore]:
@@ -27,13 +25,8 @@ def read_replica(directory: Path, node: int) -> tuple[KeyValues, int]:
     :raises ConfigError: if the folder cannot be used, belongs to another voter, or is open in another process
     :raises StoreDamaged: if acknowledged entries are damaged
     """
-    state = KeyValues()
     with _open(directory, node) as store:
-        if store.snapshot is not None:
-            state.load(unpack(store.snapshot)[1])
-        for entry in store.entries:
-            state.apply(entry.index, Command.decode(entry.data) if entry.kind == Kind.COMMAND else None)
-        return state, store.hard.term
+        return replay(store), store.hard.term
 
 
 def write_group(directory: Path, node: int, state: KeyValues, term: int) -> None:
@@ -44,3 +37,18 @@ def write_group(directory: Path, node: int, state: KeyValues, term: int) -> None
     """
     with _open(directory, node) as store:
         store.replace(pack(max(state.applied, 1), term, raft_members([node]), state.dump(term).state), [])
+        store.mark_alone()
+
+
+def discard_damage(directory: Path, offset: int, *, disk: Disk | None = None) -> tuple[KeyValues, int]:
+    """Discard the log of a single voter from a byte offset on. Return the state that is left, and the term.
+
+    The discarded indexes are never used again.
+
+    :param disk: the disk to use; None uses the file system
+    :raises ConfigError: if other voters rely on the log, or the folder cannot be used or is open in another process
+    :raises StoreDamaged: if there is damage before the offset
+    """
+    store = LogStore(directory, disk or OsDisk(directory, "recover"), recover_to=offset)
+    with contextlib.closing(store):
+        return replay(store), store.hard.term
