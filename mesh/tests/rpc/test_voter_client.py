@@ -10,9 +10,8 @@ from typing import Any, cast
 import pytest
 from meshfold.core.errors import GrantDenied, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol import records
 from meshfold.mesh.rpc import voter_client as asking
-from meshfold.mesh.rpc.requester import Requester, _remote_error
+from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
 
@@ -120,7 +119,7 @@ async def test_one_follower_is_asked_while_it_says_that_the_slow_voter_leads() -
     async def follows() -> dict[str, Any]:
         if asked[-1] == 1:
             polled.release()
-        raise _remote_error(records.Answer.refusing(NotLeader("not here", group="control", leader="hub-0")))
+        raise NotLeader("not here", group="control", leader="hub-0")
 
     voters, asked = three(slowly, follows, follows)
     assert await voters.ask("log_submit", {}, WAIT_S) == {"index": 7}

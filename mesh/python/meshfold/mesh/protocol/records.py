@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.mesh.protocol.remote_errors import ErrorRecord
 
 __all__ = (
     "VALUE_BYTES_MAX",
@@ -140,15 +141,13 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to a request: a document, or the code and text of an error, and the reason of a rejection or who leads instead.
+    """The answer to a request: a document, or an error.
 
     With a `nonce` the request was not executed, and has to be sent again with it.
     """
 
     document: msgspec.Raw = _EMPTY
-    error: str = ""
-    message: str = ""
-    reason: str = ""
+    error: ErrorRecord | None = None
     nonce: bytes = b""
     #: the sender's grants, if the answer is about routes
     grants: list[bytes] = []
@@ -158,9 +157,7 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     @classmethod
     def refusing(cls, error: MeshfoldError) -> Answer:
         """The answer for an error."""
-        if isinstance(error, FrameRejected):
-            return cls(error=error.code, message=error.detail, reason=error.reason)
-        return cls(error=error.code, message=str(error), reason=str(error.fields.get("leader") or ""))
+        return cls(error=ErrorRecord.of(error))
 
 
 def encode(record: msgspec.Struct) -> bytes:
@@ -182,7 +179,7 @@ def decode(data: bytes, kind: type[T]) -> T:
         raise FrameRejected("size", f"control record of {len(data)} bytes")
     try:
         return msgspec.json.decode(data, type=kind)
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except (ValueError, RecursionError) as error:
         raise FrameRejected("decode", str(error)) from None
 
 

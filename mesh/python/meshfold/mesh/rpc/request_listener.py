@@ -1,7 +1,7 @@
 """Receives sealed requests: opens each, has it worked on, and answers it.
 
 Invariants: a request that is not authentic, or exceeds a limit, is counted and not answered. Every other one is answered, an
-error by its code and text. An answer is only sent to the inbox of the sender, because this node may publish on subjects that the
+error by its `ErrorRecord`. An answer is only sent to the inbox of the sender, because this node may publish on subjects that the
 sender may not.
 """
 

@@ -16,8 +16,7 @@ from collections import OrderedDict
 from typing import Any, Final, overload
 from weakref import WeakKeyDictionary
 
-from meshfold.core import errors
-from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
+from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
@@ -107,7 +106,7 @@ class Requester:
         """Send a request to a node and return the document of its answer.
 
         :raises TransportTimeout: if it does not answer in time
-        :raises MeshfoldError: the error that it answered with, as the same class
+        :raises MeshfoldError: the error that it answered with, as the same class, with its fields and its fix
         :raises FrameRejected: if the answer is not authentic, or invalid
         """
         runtime = self._runtime
@@ -125,8 +124,8 @@ class Requester:
             if "timeout_s" not in error.fields:
                 raise
             raise _unanswered(recipient, record, timeout_s, error.fields) from None
-        if answer.error:
-            raise _remote_error(answer)
+        if answer.error is not None:
+            raise answer.error.to_error()
         if answer.grants:
             runtime.add_grants(recipient, answer.grants)
         return answer.document
@@ -162,7 +161,7 @@ class Requester:
             )
         runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
         answer = decode(channel.open_answer(data, request), Answer)
-        if answer.error:
+        if answer.error is not None:
             self._shown.pop(channel, None)
         elif not shown and isinstance(record, Write):
             self._shown[channel] = grants
@@ -245,18 +244,3 @@ def _unanswered(
     return TransportTimeout(
         f"{recipient.name} did not answer {request} within {round(timeout_s, 2):g} s", **fields
     )
-
-
-def _remote_error(answer: Answer) -> MeshfoldError:
-    """The error of an answer as its own class, so that callers can catch it like a local one."""
-    code = answer.error
-    message = answer.message
-    if code == errors.NotLeader.code:
-        return errors.NotLeader(message, leader=answer.reason or None)
-    for name in errors.__all__:
-        kind = getattr(errors, name)
-        if kind.code == code and kind is not errors.FrameRejected:
-            return kind(message)  # type: ignore[no-any-return]
-    if code == errors.FrameRejected.code:
-        return FrameRejected(answer.reason or "role", message)
-    return TransportTimeout(f"unknown remote error {code}: {message}")

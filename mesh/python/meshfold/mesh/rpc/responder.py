@@ -17,7 +17,7 @@ from meshfold.security import Identity
 
 __all__ = ("Handler", "Handlers", "Responder")
 
-#: Takes (sender, args) and returns the answer's document. A `MeshfoldError` is answered by code and text.
+#: Takes (sender, args) and returns the answer's document. A `MeshfoldError` is raised at the sender.
 Handler = Callable[[Identity, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 #: Queries that a node works on at once: of all nodes, and of one. Further ones are refused, counted as `limit`.

@@ -20,7 +20,7 @@ from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
 from meshfold.mesh.store.messages import Declared
 
-__all__ = ("FULL", "NO_CONSUMER", "NO_MESSAGE", "JetStream", "not_enabled")
+__all__ = ("NO_CONSUMER", "NO_MESSAGE", "JetStream", "not_enabled")
 
 #: Error codes of the server.
 NOT_ENABLED: Final = (10039, 10076)
@@ -28,7 +28,6 @@ NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
 NO_MESSAGE: Final = (10037, 10043, 10057)
 NO_CONSUMER: Final = 10014
 OTHER_STREAM: Final = 10060
-FULL: Final = "the broker's store is full"
 _ANSWER: Final = msgspec.json.Decoder(dict[str, Any])
 
 
@@ -48,7 +47,7 @@ def _error(code: object, description: str) -> MeshfoldError:
         return StoreDamaged("the broker has lost its stream, and has a new one", path="jetstream", offset=0)
     if code in NO_SPACE or "insufficient storage" in description:
         return StoreUnavailable(
-            f"{FULL}: {description}",
+            f"the broker's store is full: {description}",
             fix="give it more space, lower keep_bytes, or free the space of a route with `meshfold route purge`",
             path="jetstream",
             because="full",

@@ -13,7 +13,6 @@ from meshfold.core.errors import (
     KeyMissing,
     MeshfoldError,
     StoreDamaged,
-    StoreUnavailable,
     TransportTimeout,
     WiringError,
 )
@@ -25,7 +24,7 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import KEY_POLL_S, Follower, key_is_gone
-from meshfold.mesh.store.jetstream import FULL, JetStream
+from meshfold.mesh.store.jetstream import JetStream
 from meshfold.mesh.store.messages import (
     Acknowledge,
     Anchor,
@@ -111,15 +110,7 @@ class DurableLog:
         )
 
     async def _declare(self, query: dict[str, Any]) -> Declared:
-        try:
-            declared = from_document(await self._voters.ask("durable_declare", query, ASK_S), Declared)
-        except StoreUnavailable as error:
-            # An error of another node arrives without its fields.
-            error.fields |= {
-                "path": "jetstream",
-                "because": "full" if error.what.startswith(FULL) else "unsure",
-            }
-            raise
+        declared = from_document(await self._voters.ask("durable_declare", query, ASK_S), Declared)
         self._declared[query["route"]] = query, declared
         self._generation = declared.generation, self._runtime.clock.mono_ms()
         return declared
