@@ -8,9 +8,8 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from meshfold.core import Graph, Schema, SchemaMismatch, StoreDamaged, WiringError, route
+from meshfold.core import Graph, Retry, Schema, SchemaMismatch, StoreDamaged, WiringError, route
 from meshfold.core.stores import Keyspace
-from meshfold.core.writes import RetryPolicy
 
 TARGET = route("plant", "heat", "target", schema=Schema.int())
 ACKS = route("plant", "heat", "acks", schema=Schema.int())
@@ -27,7 +26,7 @@ def test_m75_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
             TARGET,
             2,
             ack_route=ACKS,
-            retry=RetryPolicy.fixed_backoff(2, 1),
+            retry=Retry(1, backoff=0),
             dead_letter=DEAD,
             expires_at_epoch=9,
         )
@@ -44,7 +43,7 @@ def test_m75_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
             again.writes.run(1)
         again.publish(MARKS, 7)
         sent = [(event.value, event.epoch) for _ in range(6) for event in again.writes.run().sent]
-        assert sent == [(3, 2), (1, 3), (2, 3)]
+        assert sent == [(2, 2), (3, 2), (1, 3)]
         assert again.latest(DEAD).value == 2  # type: ignore[union-attr]
         assert again.latest(TARGET).taints == ["SCHED_GATED"]  # type: ignore[union-attr]
         assert again.writes.publish(TARGET, 5).number == 4

@@ -12,9 +12,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from meshfold.core import Event, Graph, ManualClock, Schema, WiringError, route
+from meshfold.core import Event, Graph, ManualClock, Retry, Schema, WiringError, route
 from meshfold.core.sensors import (
-    BackoffPolicy,
     BoundedRingBuffer,
     ChangeFilter,
     DelimitedMessageBuffer,
@@ -74,9 +73,7 @@ def failing(times: int, value: float) -> Callable[[], float]:
 def test_m125_a_read_that_fails_is_tried_again_with_growing_delays() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
-    source = LocalSensorSource(
-        graph, temperature, failing(2, 871.5), retry=BackoffPolicy(3, 0.1, 2.0), clock=clock
-    )
+    source = LocalSensorSource(graph, temperature, failing(2, 871.5), retry=Retry(2), clock=clock)
     assert source.poll().value == 871.5
     assert source.failures == 2
     assert clock.now()[1] == 300_000_000
@@ -93,16 +90,15 @@ def test_m125_a_read_that_goes_on_failing_raises_and_publishes_nothing() -> None
 
 
 def test_m125_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> None:
-    assert list(BackoffPolicy(5, 1.0, 3.0, 4.0).delays()) == [1.0, 3.0, 4.0, 4.0]
-    assert list(BackoffPolicy(1).delays()) == []
-    for bad in ({"attempts": 0}, {"first_s": -1.0}, {"factor": 0.5}):
+    assert [Retry(4, 1.0, 3.0, 4.0).pause(attempt) for attempt in range(1, 5)] == [1.0, 3.0, 4.0, 4.0]
+    for bad in ({"times": -1}, {"backoff": -1.0}, {"factor": 0.5}):
         with pytest.raises(WiringError):
-            BackoffPolicy(**bad)
+            Retry(**bad)  # type: ignore[arg-type]
 
     def interrupted() -> None:
         raise KeyboardInterrupt
 
-    loop = RetryLoop(BackoffPolicy(), ManualClock())
+    loop = RetryLoop(Retry(), ManualClock())
     with pytest.raises(KeyboardInterrupt):
         loop.call(interrupted)
     assert loop.failures == 0

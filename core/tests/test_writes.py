@@ -8,14 +8,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshfold.core import EncodeError, Event, Graph, Schema, WiringError, route
+from meshfold.core import EncodeError, Event, Graph, ManualClock, Retry, Schema, WiringError, route
+from meshfold.core.actors import Stop
 from meshfold.core.errors import QueueFull
-from meshfold.core.model.clocks import ManualClock
 from meshfold.core.writes import (
     Frame,
     Lifecycle,
     ReadThenWriteNextEpochStep,
-    RetryPolicy,
     Shadow,
     WriteBinding,
 )
@@ -249,7 +248,7 @@ def test_m74_intent_and_observation_may_differ_and_the_supervisor_leads_one_to_t
         graph,
         matches=lambda target, rpm: (rpm > 100) == (target == "running"),
         plan=lambda target, rpm: "prime" if target == "running" and not rpm else target,
-        retry=RetryPolicy.immediate(3),
+        retry=Retry(2, backoff=0),
     )
     assert lifecycle.step() is None
     lifecycle.target("running")
@@ -353,34 +352,35 @@ def test_m75_one_more_than_may_wait_is_refused() -> None:
 
 
 def test_m76_it_is_tried_again_after_the_backoff_until_exhausted() -> None:
-    graph = Graph()
+    clock = ManualClock()
+    graph = Graph(clock=clock)
     seen = sent(graph)
-    graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=RetryPolicy.fixed_backoff(3, 1))
-    runs = [graph.writes.run() for _ in range(8)]
-    assert [epoch for _, epoch in seen] == [1, 3, 5]
-    assert [run.ended for run in runs if run.ended] == [{"exhausted": 1}]
+    graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=Retry(2, backoff=2.0))
+    runs = []
+    for _ in range(16):
+        runs.append(graph.writes.run())
+        clock.sleep(1.0)
+    assert [epoch for _, epoch in seen] == [1, 3, 7]
+    assert [(run.epoch, run.ended) for run in runs if run.ended] == [(15, {"exhausted": 1})]
     with pytest.raises(WiringError, match="ack_route"):
-        graph.writes.publish(TARGET, 1, retry=RetryPolicy.immediate(2))
-    with pytest.raises(WiringError):
-        RetryPolicy(0)
+        graph.writes.publish(TARGET, 1, retry=Retry(1, backoff=0))
+    with pytest.raises(WiringError, match="only actors"):
+        graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=Retry(then=Stop()))
 
 
 def test_m76_an_acknowledgement_ends_it() -> None:
     graph = Graph()
     seen = sent(graph)
-    graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=RetryPolicy.immediate(5))
+    graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=Retry(4, backoff=0))
     graph.writes.run()
     graph.publish(ACKS, 1)
     assert graph.writes.run().ended == {"acknowledged": 1}
     assert len(seen) == 1
 
 
-def test_m76_exponential_backoff_doubles_with_the_same_jitter_each_run() -> None:
-    policy = RetryPolicy.exponential(6, 4, max_backoff=20)
-    waits = [policy.wait(1, attempt) for attempt in range(1, 6)]
-    assert waits == [policy.wait(1, attempt) for attempt in range(1, 6)]
-    for wait, least in zip(waits, (5, 9, 17, 21, 21), strict=True):
-        assert least <= wait <= least + 4
+def test_m76_pauses_double_up_to_their_limit() -> None:
+    retry = Retry(5, backoff=4, backoff_max=20)
+    assert [retry.pause(attempt) for attempt in range(1, 6)] == [4, 8, 16, 20, 20]
 
 
 def test_m77_the_scheduler_follows_an_epoch_route() -> None:
@@ -575,7 +575,7 @@ def test_m71_write_asks_through_the_binding_and_refuses_what_is_not_bound() -> N
 
 def test_m75_a_write_with_guards_waits_for_them_and_for_the_bindings_acknowledgement() -> None:
     graph, binding, shadow = bound()
-    graph.writes.request(binding, 50, not_before_epoch=2, retry=RetryPolicy.immediate(3))
+    graph.writes.request(binding, 50, not_before_epoch=2, retry=Retry(2, backoff=0))
     graph.writes.run()
     assert graph.latest(binding.request) is None
     (sent,) = graph.writes.run().sent

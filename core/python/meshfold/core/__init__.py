@@ -95,6 +95,7 @@ if TYPE_CHECKING:
     from meshfold.core.links.links import Links
     from meshfold.core.links.tap import Tap
     from meshfold.core.middleware import Layer, Middleware
+    from meshfold.core.model.failure_policy import Retry
     from meshfold.core.model.lineage import Lineage, ParentRange
     from meshfold.core.model.scope import RouteScope, logical_routes
     from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
@@ -161,6 +162,7 @@ __all__ = (
     "ProducerInfo",
     "QueueFull",
     "Replayed",
+    "Retry",
     "Route",
     "RouteScope",
     "Schema",
@@ -228,6 +230,7 @@ _LAZY = {
     "links.links": ("Links",),
     "links.tap": ("Tap",),
     "middleware": ("Layer", "Middleware"),
+    "model.failure_policy": ("Retry",),
     "model.lineage": ("Lineage", "ParentRange"),
     "model.scope": ("RouteScope", "logical_routes"),
     "operators.checkpoint": ("restore_checkpoint", "save_checkpoint"),

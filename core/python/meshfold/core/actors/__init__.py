@@ -18,7 +18,6 @@ from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, actor
 from meshfold.core.actors.catalog import Parameter, TemplateInfo, template, templates
 from meshfold.core.actors.effects import Effects
 from meshfold.core.actors.network import ActorOptions, Network
-from meshfold.core.actors.policy import DeadLetter, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.actors.ports import ByKey, In, Out, Var, by_key
 from meshfold.core.actors.report import NetworkEvent
 from meshfold.core.actors.spec import (
@@ -33,6 +32,7 @@ from meshfold.core.actors.state import Pool
 from meshfold.core.actors.streams.reader import ByteStream
 from meshfold.core.actors.streams.writer import StreamWriter
 from meshfold.core.actors.tick import Sender, Tick
+from meshfold.core.model.failure_policy import DeadLetter, Policy, Restart, Retry, Skip, Stop
 
 __all__ = (
     "Actor",

@@ -13,7 +13,6 @@ from meshfold.core.actors.actor import Actor, Blueprint, FunctionActor, NativeAc
 from meshfold.core.actors.design.design import Design, Use
 from meshfold.core.actors.design.review import warnings
 from meshfold.core.actors.names import check_type, unknown
-from meshfold.core.actors.policy import Policy
 from meshfold.core.actors.ports import In, schema_of
 from meshfold.core.actors.runtime.runtime import TIMEOUT_S, Runtime
 from meshfold.core.actors.spec import (
@@ -27,6 +26,7 @@ from meshfold.core.actors.spec import (
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
 from meshfold.core.graph import Graph
+from meshfold.core.model.failure_policy import Policy
 
 if TYPE_CHECKING:
     from pathlib import Path

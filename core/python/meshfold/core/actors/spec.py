@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 from meshfold.core.actors.actor import Actor, Run
-from meshfold.core.actors.policy import Policy
+from meshfold.core.model.failure_policy import Policy
 from meshfold.core.model.policy import FlowPolicy
 
 if TYPE_CHECKING:

@@ -4,7 +4,6 @@ To poll a device, use `LocalSensorSource.poll`, with `ManagedRunLoop` for a fixe
 use `ReactiveSensorSource` or `PeripheralAdapter`.
 """
 
-from meshfold.core.sensors.backoff import BackoffPolicy, RetryLoop
 from meshfold.core.sensors.buffers import BoundedRingBuffer, DoubleBuffer, SequenceCounter
 from meshfold.core.sensors.decoding import JsonEventDecoder
 from meshfold.core.sensors.detection import DetectionNode
@@ -13,11 +12,11 @@ from meshfold.core.sensors.framing import DelimitedMessageBuffer, FrameAssembler
 from meshfold.core.sensors.health import SensorHealthWatchdog
 from meshfold.core.sensors.peripheral import DuplexPeripheralAdapter, PeripheralAdapter
 from meshfold.core.sensors.profile import EmbeddedDeviceProfile, Finding
+from meshfold.core.sensors.retry_loop import RetryLoop
 from meshfold.core.sensors.run_loop import ManagedRunLoop
 from meshfold.core.sensors.sources import LocalSensorSource, ReactiveSensorSource
 
 __all__ = (
-    "BackoffPolicy",
     "BoundedRingBuffer",
     "ChangeFilter",
     "DelimitedMessageBuffer",

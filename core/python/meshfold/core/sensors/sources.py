@@ -8,9 +8,10 @@ from typing import Generic, TypeVar, Unpack
 from meshfold.core.kernel.kernel import Kernel
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
+from meshfold.core.model.failure_policy import Retry
 from meshfold.core.model.route import Route
-from meshfold.core.sensors.backoff import BackoffPolicy, RetryLoop, Sleeper
 from meshfold.core.sensors.health import SensorHealthWatchdog
+from meshfold.core.sensors.retry_loop import RetryLoop, Sleeper
 
 __all__ = ("LocalSensorSource", "ReactiveSensorSource")
 
@@ -21,7 +22,7 @@ class LocalSensorSource(Generic[T]):
     """Reads a device and publishes the sample, once for each `poll`.
 
     :param read: reads the device. If it raises, it is retried
-    :param retry: the attempts and delays. None: those of `BackoffPolicy()`
+    :param retry: how often a failed read is repeated. None: `Retry(2)`
     :param health: a watchdog that is informed of every sample
     :param clock: sleeps between attempts. None: the system clock
     """
@@ -32,13 +33,13 @@ class LocalSensorSource(Generic[T]):
         route: Route[T],
         read: Callable[[], T],
         *,
-        retry: BackoffPolicy | None = None,
+        retry: Retry | None = None,
         health: SensorHealthWatchdog | None = None,
         clock: Sleeper | None = None,
     ) -> None:
         self._source = ReactiveSensorSource(graph, route, health=health)
         self._read = read
-        self._retry = RetryLoop(retry or BackoffPolicy(), clock)
+        self._retry = RetryLoop(retry or Retry(2), clock)
 
     @property
     def failures(self) -> int:

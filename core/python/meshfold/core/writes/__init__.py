@@ -2,7 +2,7 @@
 
 from meshfold.core.writes.binding import Shadow, ShadowState, WriteBinding
 from meshfold.core.writes.guarded import Scheduler, SchedulerRun, SchedulerSnapshot
-from meshfold.core.writes.guarded_write import GuardedWrite, RetryPolicy
+from meshfold.core.writes.guarded_write import GuardedWrite
 from meshfold.core.writes.lifecycle import Lifecycle, LifecycleStatus
 from meshfold.core.writes.loop import ControlLoop, Frame, LoopRun, ReadThenWriteNextEpochStep
 from meshfold.core.writes.writes import Writes
@@ -15,7 +15,6 @@ __all__ = (
     "LifecycleStatus",
     "LoopRun",
     "ReadThenWriteNextEpochStep",
-    "RetryPolicy",
     "Scheduler",
     "SchedulerRun",
     "SchedulerSnapshot",

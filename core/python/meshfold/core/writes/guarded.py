@@ -88,7 +88,7 @@ class Scheduler:
     def put(self, target: Route[T], value: T, **guards: Any) -> GuardedWrite[T]:
         """Add a write; see `Writes.publish`."""
         target.encode_value(value)
-        if guards["retry"].max_attempts > 1 and guards["ack_route"] is None:
+        if guards["retry"].times > 0 and guards["ack_route"] is None:
             raise WiringError(
                 "a write with several attempts needs an acknowledgement route",
                 fix="pass ack_route=",
@@ -149,10 +149,8 @@ class Scheduler:
             found.append(f"after_ack:{write.after_ack.text}")
         if write.needs_credit and room_for(self._graph, write.target) == 0:
             found.append("credit")
-        if write.attempts:
-            next_epoch = write.last_epoch + write.retry.wait(write.number, write.attempts)
-            if epoch < next_epoch or now < write.last_time + int(write.retry.seconds * 1e9):
-                found.append(f"backoff:{next_epoch}")
+        if write.attempts and now < write.pause_ends:
+            found.append(f"backoff:{write.pause_ends}")
         return tuple(found)
 
     def run(self, epoch: int | None = None) -> SchedulerRun:
@@ -189,8 +187,8 @@ class Scheduler:
         if write.expires_at_epoch is not None and epoch > write.expires_at_epoch:
             self._give_up(write, "expired")
             return "expired"
-        if write.attempts >= write.retry.max_attempts:
-            if epoch < write.last_epoch + write.retry.wait(write.number, write.attempts):
+        if write.attempts > write.retry.times:
+            if now_ns(self._graph) < write.pause_ends:
                 return None
             self._give_up(write, "exhausted")
             return "exhausted"
@@ -241,8 +239,6 @@ class Scheduler:
 
     def _row(self, write: GuardedWrite[Any]) -> tuple[int, str, tuple[str, ...], int, int]:
         earliest = max(write.not_before_epoch, self.epoch + 1)
-        if write.attempts:
-            earliest = max(earliest, write.last_epoch + write.retry.wait(write.number, write.attempts))
         return (
             write.number,
             write.target.text,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -10,75 +9,12 @@ from meshfold.core.errors import WiringError
 
 if TYPE_CHECKING:
     from meshfold.core.model.event import Event
+    from meshfold.core.model.failure_policy import Retry
     from meshfold.core.model.route import Route
 
-__all__ = ("GuardedWrite", "RetryPolicy", "epoch_after")
+__all__ = ("GuardedWrite", "epoch_after")
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
-    """When an unacknowledged write is published again.
-
-    The next attempt is at least `backoff` + 1 epochs and `seconds` seconds after the last one.
-
-    :param max_attempts: the number of attempts, including the first
-    :param backoff: epochs between attempts
-    :param factor: multiplies the backoff after each attempt
-    :param max_backoff: the largest backoff, in epochs
-    :param jitter: the largest number of epochs added. It differs between writes and attempts, but is the same in every run
-    :raises WiringError: if a number is out of range
-    """
-
-    max_attempts: int = 1
-    backoff: int = 0
-    factor: float = 1.0
-    max_backoff: int = 1024
-    jitter: int = 0
-    seconds: float = 0.0
-
-    def __post_init__(self) -> None:
-        if (
-            self.max_attempts < 1
-            or self.backoff < 0
-            or self.factor < 1
-            or self.jitter < 0
-            or self.seconds < 0
-        ):
-            raise WiringError(
-                "this retry policy is not valid",
-                fix="use at least one attempt, a factor of at least 1 and no negative numbers",
-                item="retry",
-            )
-
-    @classmethod
-    def never(cls) -> RetryPolicy:
-        """Return a policy with a single attempt."""
-        return cls()
-
-    @classmethod
-    def immediate(cls, max_attempts: int) -> RetryPolicy:
-        """Return a policy that retries in each epoch."""
-        return cls(max_attempts)
-
-    @classmethod
-    def fixed_backoff(cls, max_attempts: int, backoff_epochs: int) -> RetryPolicy:
-        """Return a policy that always waits the same number of epochs."""
-        return cls(max_attempts, backoff_epochs)
-
-    @classmethod
-    def exponential(cls, max_attempts: int, backoff_epochs: int = 1, *, max_backoff: int = 64) -> RetryPolicy:
-        """Return a policy that doubles the backoff after each attempt, with jitter up to the first backoff."""
-        return cls(max_attempts, backoff_epochs, 2.0, max_backoff, backoff_epochs)
-
-    def wait(self, write: int, attempts: int) -> int:
-        """Return the number of epochs between attempt number `attempts` and the next."""
-        backoff = min(int(self.backoff * self.factor ** (attempts - 1)), self.max_backoff)
-        if self.jitter:
-            digest = hashlib.sha256(f"{write}.{attempts}".encode()).digest()
-            backoff += int.from_bytes(digest[:4], "big") % (self.jitter + 1)
-        return backoff + 1
 
 
 @dataclass(slots=True)
@@ -95,7 +31,7 @@ class GuardedWrite(Generic[T]):
     ack_route: Route[Any] | None
     needs_credit: bool
     expires_at_epoch: int | None
-    retry: RetryPolicy
+    retry: Retry
     dead_letter: Route[T] | None
     parents: list[str]
     baseline: tuple[bytes, bytes, int] | None
@@ -106,6 +42,11 @@ class GuardedWrite(Generic[T]):
     sent: Event[T] | None = None
     #: whether it may have been published before a restart
     repeated: bool = False
+
+    @property
+    def pause_ends(self) -> int:
+        """When the pause after the last attempt ends, in ns of the graph's clock."""
+        return self.last_time + int(self.retry.pause(self.attempts) * 1e9)
 
 
 def epoch_after(last: int, wanted: int | None) -> int:

@@ -14,9 +14,10 @@ import msgspec
 from meshfold._native import route_of
 from meshfold.core.errors import SchemaMismatch, StoreDamaged, WiringError
 from meshfold.core.model.address import Address
+from meshfold.core.model.failure_policy import Retry
 from meshfold.core.model.route import Route
 from meshfold.core.stores.keyspace import Keyspace
-from meshfold.core.writes.guarded_write import GuardedWrite, RetryPolicy
+from meshfold.core.writes.guarded_write import GuardedWrite
 
 if TYPE_CHECKING:
     from meshfold._native import GraphBase
@@ -42,7 +43,7 @@ class Kept(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ack_route: tuple[str, bytes] | None
     needs_credit: bool
     expires_at_epoch: int | None
-    retry: RetryPolicy
+    retry: Retry
     dead_letter: tuple[str, bytes] | None
     parents: list[str]
     baseline: _Mark | None

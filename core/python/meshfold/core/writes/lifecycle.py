@@ -10,10 +10,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Literal, TypeVar
 
+from meshfold._native import now_ns
 from meshfold.core.kernel.edge import Edge
 from meshfold.core.model.event import Event
+from meshfold.core.model.failure_policy import Retry, plain_retry
 from meshfold.core.writes.binding import Shadow
-from meshfold.core.writes.guarded_write import RetryPolicy, epoch_after
+from meshfold.core.writes.guarded_write import epoch_after
 
 if TYPE_CHECKING:
     from meshfold.core.kernel.kernel import Kernel
@@ -34,7 +36,8 @@ class LifecycleStatus(Generic[I, O]):
     target: I | None
     observed: O | None
     attempts: int
-    next_epoch: int
+    #: when the pause after the last request ends, in ns of the graph's clock; None if there was no request
+    pause_ends: int | None
 
 
 class Lifecycle(Generic[I, O]):
@@ -43,7 +46,8 @@ class Lifecycle(Generic[I, O]):
     :param matches: whether a reported value fulfils the target
     :param plan: returns the next request, given the target and the reported value (None before the first report). None:
         always request the target
-    :param retry: the policy for each step. A new report that does not fulfil the target begins the next step
+    :param retry: how often the request of a step is repeated, in the first epoch after each pause. None: `Retry(7, backoff=1.0)`.
+        A new report that does not fulfil the target begins the next step
     """
 
     def __init__(
@@ -53,17 +57,18 @@ class Lifecycle(Generic[I, O]):
         *,
         matches: Callable[[I, O], bool],
         plan: Callable[[I, O | None], I] | None = None,
-        retry: RetryPolicy | None = None,
+        retry: Retry | None = None,
     ) -> None:
         self._shadow = shadow
         self._graph = graph
         self._matches = matches
         self._plan = plan or (lambda target, observed: target)
-        self._retry = retry or RetryPolicy.exponential(8)
+        self._retry = Retry(7, backoff=1.0) if retry is None else plain_retry(retry)
         self._target: list[I] = []
         self._epoch = 0
         self._attempts = 0
-        self._last = 0
+        #: when the pause after the last request ends, in ns of the graph's clock
+        self._pause_ends = 0
         self._step: str | None = None
         self._failed = False
 
@@ -91,32 +96,31 @@ class Lifecycle(Generic[I, O]):
         seen = None if observed is None else observed.id
         if self._attempts and seen != self._step:
             self._attempts = 0
-        if self._attempts and now < self._next():
+        if self._attempts and now_ns(self._graph) < self._pause_ends:
             return None
-        if self._attempts >= self._retry.max_attempts:
+        if self._attempts > self._retry.times:
             self._failed = True
             return None
         request = self._plan(self._target[0], None if observed is None else observed.value)
         self._step = seen
-        self._last = now
         self._attempts += 1
+        self._pause_ends = now_ns(self._graph) + int(self._retry.pause(self._attempts) * 1e9)
         parents = [] if observed is None else [observed.id]
         return self._shadow.request(request, epoch=now, parents=parents)
-
-    def _next(self) -> int:
-        return self._last + self._retry.wait(0, self._attempts) if self._attempts else self._epoch + 1
 
     def status(self) -> LifecycleStatus[I, O]:
         """Return the present state."""
         observed = self._graph.latest(self._shadow.binding.reported)
         value = None if observed is None else observed.value
         if not self._target:
-            return LifecycleStatus("idle", None, value, 0, self._epoch + 1)
+            return LifecycleStatus("idle", None, value, 0, None)
         phase: Phase = "failed" if self._failed else "converging"
         if observed is not None and self._matches(self._target[0], observed.value):
             phase = "converged"
             self._failed = False
-        return LifecycleStatus(phase, self._target[0], value, self._attempts, self._next())
+        return LifecycleStatus(
+            phase, self._target[0], value, self._attempts, self._pause_ends if self._attempts else None
+        )
 
     def follow(self, epochs: Route[int]) -> Edge:
         """Run an epoch whenever the int on `epochs` grows."""

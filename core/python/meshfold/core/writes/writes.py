@@ -10,13 +10,14 @@ from meshfold.core.errors import WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.envelope import Envelope
 from meshfold.core.model.event import Event
+from meshfold.core.model.failure_policy import Retry, plain_retry
 from meshfold.core.model.route import Route
 from meshfold.core.operators.operator import Operator
 from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.operators.stage import Port, Stage
 from meshfold.core.writes.binding import Shadow, ShadowState, WriteBinding, install
 from meshfold.core.writes.guarded import Scheduler, SchedulerRun, SchedulerSnapshot
-from meshfold.core.writes.guarded_write import GuardedWrite, RetryPolicy
+from meshfold.core.writes.guarded_write import GuardedWrite
 from meshfold.core.writes.loop import ControlLoop, Frame, Missing
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ class Writes:
         needs_credit: bool = False,
         expires_at_epoch: int | None = None,
         ack_route: Route[Any] | None = None,
-        retry: RetryPolicy | None = None,
+        retry: Retry | None = None,
         dead_letter: Route[T] | None = None,
         parents: Iterable[Event[Any] | str] = (),
     ) -> GuardedWrite[T]:
@@ -167,12 +168,13 @@ class Writes:
         :param needs_credit: wait until the route has room
         :param expires_at_epoch: the last epoch in which the value may be published
         :param ack_route: the route of acknowledgements. Only events that arrive after this call count
-        :param retry: when to publish the value again until it is acknowledged
+        :param retry: how often the value is published again until it is acknowledged: in the first epoch after each pause.
+            The last attempt gets a pause, too, before the write is given up
         :param dead_letter: receives the value if it expires or is never acknowledged
         :param parents: the events that caused the write
         :raises EncodeError: if the value does not fit the schema
         :raises QueueFull: if 2048 writes are waiting
-        :raises WiringError: if `retry` allows several attempts and there is no `ack_route`
+        :raises WiringError: if `retry` allows several attempts and there is no `ack_route`, or if it has a `then`
         """
         return self.scheduler().put(
             target,
@@ -184,7 +186,7 @@ class Writes:
             needs_credit=bool(needs_credit),
             expires_at_epoch=expires_at_epoch,
             ack_route=ack_route,
-            retry=retry or RetryPolicy.never(),
+            retry=Retry(0, backoff=0) if retry is None else plain_retry(retry),
             dead_letter=dead_letter,
             parents=[parent if isinstance(parent, str) else parent.id for parent in parents or ()],
         )

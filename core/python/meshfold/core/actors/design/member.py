@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, get_args
 import msgspec
 from meshfold.core.actors.actor import HOOKS, Actor, Blueprint, FunctionActor, NativeActor, Run
 from meshfold.core.actors.names import unknown
-from meshfold.core.actors.policy import DeadLetter, Policy, Restart, Skip, chain
 from meshfold.core.actors.ports import PORTS_MAX, In, Out, check_wait
 from meshfold.core.actors.report import REPORT
 from meshfold.core.actors.spec import ActorSpec
 from meshfold.core.actors.state import Memory
 from meshfold.core.errors import WiringError
+from meshfold.core.model.failure_policy import DeadLetter, Policy, Restart, Skip, chain
 from meshfold.core.operators.stage import nanoseconds
 from meshfold.core.schema import Schema
 

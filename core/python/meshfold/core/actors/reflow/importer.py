@@ -16,13 +16,13 @@ from meshfold.core.actors.files.document import value_from
 from meshfold.core.actors.files.placeholder import PLACEHOLDER, Placeholder
 from meshfold.core.actors.files.syntax import convert, parse
 from meshfold.core.actors.names import unknown
-from meshfold.core.actors.policy import DeadLetter
 from meshfold.core.actors.ports import schema_of
 from meshfold.core.actors.reflow.components import COMPONENTS, INPUTS, OUTPUTS, Adapter, Component
 from meshfold.core.actors.reflow.export import Connection, End, Export, Process, untagged
 from meshfold.core.actors.reflow.settings import Settings, no_equivalent
 from meshfold.core.actors.spec import ActorSpec, ConnectionSpec, InitialSpec, NetworkSpec
 from meshfold.core.errors import EncodeError, SchemaMismatch, WiringError
+from meshfold.core.model.failure_policy import DeadLetter
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.schema import Schema
 from msgspec import structs

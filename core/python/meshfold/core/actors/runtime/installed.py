@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold._native import detach, load_operator, redrive_operator, run_timers, save_operator, waiting_in
 from meshfold.core.actors.actor import HOOKS, Native, NativeActor, Wiring, function_of
-from meshfold.core.actors.policy import Skip
 from meshfold.core.actors.report import NetworkEvent, Reports, clear_stop
 from meshfold.core.actors.runtime.inbox import describe_inbox
 from meshfold.core.actors.runtime.step import Checkpointed, LocalStep
@@ -19,6 +18,7 @@ from meshfold.core.actors.runtime.worker import Worker
 from meshfold.core.actors.state import Memory
 from meshfold.core.concurrency.closing import Closing
 from meshfold.core.errors import WiringError
+from meshfold.core.model.failure_policy import Skip
 from meshfold.core.operators.engine_spec import EngineSpec
 from meshfold.core.operators.operator import Installed, install
 from meshfold.core.operators.stage import Stage

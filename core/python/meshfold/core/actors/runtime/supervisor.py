@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from meshfold._native import between_turns, in_turn, now_ns
 from meshfold.core.actors.design.member import DEAD_LETTERS
-from meshfold.core.actors.policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.actors.report import REPORT, NetworkEvent, report_stop
+from meshfold.core.model.failure_policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from msgspec.structs import replace
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 from meshfold._native import now_ns, settle_template, waiting_in
 from meshfold.core.actors.actor import Native
 from meshfold.core.actors.design.member import DEAD_LETTERS
-from meshfold.core.actors.policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.actors.ports import CAPACITY_EVENTS
 from meshfold.core.actors.report import NetworkEvent, Reports, report_stop
+from meshfold.core.model.failure_policy import DeadLetter, Escalation, Policy, Restart, Retry, Skip, Stop
 from meshfold.core.operators.stage import Stage
 from msgspec.structs import replace
 

@@ -1,4 +1,4 @@
-"""Policies: what happens after a tick has failed. Every failure is counted and reported first."""
+"""Policies: what happens after a failure. Actors take all of them. Mailboxes, writes and sensors take `Retry`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TypeAlias
 import msgspec
 from meshfold.core.errors import WiringError
 
-__all__ = ("DeadLetter", "Escalation", "Policy", "Restart", "Retry", "Skip", "Stop", "chain")
+__all__ = ("DeadLetter", "Escalation", "Policy", "Restart", "Retry", "Skip", "Stop", "chain", "plain_retry")
 
 
 class _Policy(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields=True, omit_defaults=True):
@@ -48,14 +48,17 @@ class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
 
 
 class Retry(_Policy, frozen=True, tag="retry"):
-    """Repeat the tick after a pause, by the graph's clock. Results of later ticks wait, so the order stays.
+    """Try again after growing pauses. Actors, mailboxes, queues, guarded writes and sensors all take it.
 
-    :param times: how often it is repeated
+    `Retry(3)` makes up to four attempts, with pauses of 0.1, 0.2 and 0.4 seconds by the graph's clock. While an actor waits to
+    repeat a tick, the results of its later ticks wait too, so the order stays.
+
+    :param times: how often it is repeated after the first attempt
     :param backoff: the first pause, in seconds
     :param factor: each pause is this much longer than the one before
     :param backoff_max: the longest pause, in seconds
-    :param then: what happens when the last attempt has failed, too
-    :raises WiringError: if `times` or `factor` is below 1, or a pause is negative
+    :param then: what an actor does when the last attempt has failed, too. The others refuse it
+    :raises WiringError: if `factor` is below 1, or `times` or a pause is negative
     """
 
     times: int = 3
@@ -65,7 +68,7 @@ class Retry(_Policy, frozen=True, tag="retry"):
     then: Policy = DeadLetter()
 
     def __post_init__(self) -> None:
-        self._at_least(times=1, backoff=0, factor=1, backoff_max=0)
+        self._at_least(times=0, backoff=0, factor=1, backoff_max=0)
 
     def pause(self, attempt: int) -> float:
         """Return the seconds to wait after a failed attempt. Attempts count from 1."""
@@ -73,6 +76,18 @@ class Retry(_Policy, frozen=True, tag="retry"):
             return min(self.backoff * float(self.factor) ** (attempt - 1), self.backoff_max)
         except OverflowError:
             return self.backoff_max if self.backoff else 0.0
+
+
+def plain_retry(retry: object) -> Retry:
+    """Return the `retry` of something that is not an actor.
+
+    :raises WiringError: if it is not a `Retry`, or has a `then`
+    """
+    if not isinstance(retry, Retry):
+        raise WiringError(f"{retry!r:.100} is not a Retry", fix="pass, for example, Retry(3)", item="retry")
+    if retry.then != DeadLetter():
+        raise WiringError("only actors can use Retry(then=...)", fix="leave out `then`", item="retry")
+    return retry
 
 
 class Restart(_Policy, frozen=True, tag="restart"):
