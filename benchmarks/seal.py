@@ -1,4 +1,4 @@
-"""Sealing, opening, deciding: what the security room costs, each beside what it is made of.
+"""Sealing, opening, deciding: what the package `security` costs, each beside what it is made of.
 
 No network and no disk. Sender and reader are two parties in this process, so the whole path counts both sides' work.
 """

@@ -66,9 +66,8 @@ def marked(name: str) -> Any:
 
 
 @pytest.mark.parametrize("name", [marked(name) for name in EXAMPLES])
-def test_m127_the_example_prints_what_it_shows(
-    name: str, environment: dict[str, str], tmp_path: Path
-) -> None:
+@pytest.mark.covers("M127")
+def test_the_example_prints_what_it_shows(name: str, environment: dict[str, str], tmp_path: Path) -> None:
     folder = HERE / name
     with ExitStack() as stack:
         if name in NEEDS_MESH:

@@ -173,7 +173,8 @@ def disk(tmp_path: Path) -> Iterator[Callable[..., Path]]:
         subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
-def test_hf1_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
+@pytest.mark.covers("HF1")
+def test_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
     meshfold: Callable[..., Any], disk: Callable[..., Path]
 ) -> None:
     folder = disk("size=64k") / "state"
@@ -184,7 +185,8 @@ def test_hf1_a_full_disk_is_one_line_and_the_state_is_usable_once_there_is_room(
     assert again.returncode == 0, again.stderr
 
 
-def test_hf5_a_read_only_disk_is_one_line(meshfold: Callable[..., Any], disk: Callable[..., Path]) -> None:
+@pytest.mark.covers("HF5")
+def test_a_read_only_disk_is_one_line(meshfold: Callable[..., Any], disk: Callable[..., Path]) -> None:
     folder = disk("size=1m,ro")
     refused(
         meshfold("up", "--for", "1s", "--dir", str(folder)), 2, "Read-only file system", "choose a folder"

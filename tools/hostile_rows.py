@@ -1,37 +1,32 @@
-"""Generate docs/hostile.md from docs/hostile.toml and the names of the tests, or check it.
+"""Generate docs/hostile.md from docs/hostile.toml and the markers of the tests, or check it.
 
 python tools/hostile_rows.py                        write the table
 python tools/hostile_rows.py --check                exit with 1 if the table is outdated, or if a row has no test
 python tools/hostile_rows.py --results XML [XML...] exit with 1 if no test of a row passed in these runs
 
-The name of a test contains the rows that it covers: `test_hw09_...`, `test_hg18_and_hg19_...` or `test_hw31_to_hw33_...`. Tests
+A marker names the rows that a test covers: `@pytest.mark.covers("HG18", "HG19")`. Tests
 that may be skipped, or that are expected to fail, do not count.
 """
 
 from __future__ import annotations
 
-import re
 import sys
 import tomllib
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from parity import ROOT, Test, doubtful, passed, test_functions
+from parity import HOSTILE, ROOT, Test, passed, tests
 
 SOURCE = ROOT / "docs/hostile.toml"
 TARGET = ROOT / "docs/hostile.md"
-#: Rows of docs/parity.toml may come first in the name (`test_m120_hf3_...`).
-NAME = re.compile(r"test(?:_[mr]\d+)*((?:_(?:and_|to_)?h[wgksf]\d+)+)_")
-PART = re.compile(r"_(and_|to_)?(h[wgksf])(\d+)")
 HEAD = """# Hostile input, row by row
 
 This table lists hostile input from peers, members, the broker and disks, what Meshfold does with it, and the tests that prove it. Every row has a test, and CI checks that it passed.
 
 A word in `code` is the reason with which a frame is refused and counted. Input that consists of bytes is tested in at least a hundred variants. The tests also check that refused input has changed nothing.
 
-`tools/hostile_rows.py` generates this page from `docs/hostile.toml` and the names of the tests.
+`tools/hostile_rows.py` generates this page from `docs/hostile.toml` and the markers of the tests.
 
 """
 
@@ -46,29 +41,13 @@ class Row:
     tests: list[Test] = field(default_factory=list[Test])
 
 
-def rows_of(name: str) -> list[str]:
-    """Return the rows in the name of a test."""
-    found = NAME.match(name)
-    rows: list[str] = []
-    for how, kind, digits in PART.findall(found[1]) if found else ():
-        number = int(digits)
-        first = int(rows[-1][2:]) + 1 if how == "to_" else number
-        rows += [f"{kind.upper()}{one}" for one in range(first, number + 1)]
-    return rows
-
-
-def tests(root: Path = ROOT) -> Iterator[Test]:
-    """Yield every test that names a row and always has to pass."""
-    for path, node in test_functions(root):
-        if rows_of(node.name) and not doubtful(node):
-            yield Test(node.name, path.relative_to(root).as_posix())
-
-
-def table(source: dict[str, Any], found: list[Test]) -> dict[str, Row]:
-    """Return the rows by name, with their tests. Exits with a message if a test names a row that does not exist."""
+def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
+    """Return the rows by name, with the tests that always have to pass. Exits with a message if a test names a row that does not exist."""
     rows = {name: Row(name, **entry) for name, entry in source["rows"].items()}
-    for test in found:
-        for name in rows_of(test.name):
+    for test in marked:
+        for name in test.rows:
+            if not test.sure or not name.startswith(HOSTILE):
+                continue
             if name not in rows:
                 raise SystemExit(
                     f"hostile: {test.file}: {test.name} names {name}, which is not in docs/hostile.toml"

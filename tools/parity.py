@@ -1,17 +1,16 @@
-"""Generate docs/parity.md from docs/parity.toml and the names of the tests, or check it.
+"""Generate docs/parity.md from docs/parity.toml and the markers of the tests, or check it.
 
 python tools/parity.py                        write the table
 python tools/parity.py --check                exit with 1 if the table is outdated
 python tools/parity.py --results XML [XML...] exit with 1 if no test of a working row passed in these runs
 
-The name of a test contains the rows that it covers: `test_m36_...`, or `test_m36_m37_...` for several. A row counts as working
+A marker names the rows that a test covers: `@pytest.mark.covers("M36", "M37")`. A row counts as working
 only if it has such a test that always has to pass. The letter of a row says which system it comes from.
 """
 
 from __future__ import annotations
 
 import ast
-import re
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -23,8 +22,8 @@ from xml.etree import ElementTree
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "docs/parity.toml"
 TARGET = ROOT / "docs/parity.md"
-NAME = re.compile(r"test((?:_[mr]\d+)+)_")
-RUST = re.compile(r"#\[test\]\s+fn (test(?:_[mr]\d+)+_\w+)", re.MULTILINE)
+#: The rows of docs/hostile.toml begin with this letter.
+HOSTILE = "H"
 PLACES = ("core", "security", "consensus", "mesh", "ops", "integration", "examples")
 #: Marks of tests that may be skipped or may fail.
 DOUBTFUL = ("skip", "skipif", "xfail")
@@ -36,7 +35,7 @@ This table lists the features of the systems that Meshfold follows, their names 
 
 Rows that begin with M are features of manyfold, and rows with R those of reflow.
 
-`tools/parity.py` generates this page from `docs/parity.toml` and the names of the tests.
+`tools/parity.py` generates this page from `docs/parity.toml` and the markers of the tests.
 
 """
 
@@ -47,6 +46,7 @@ class Test:
 
     name: str
     file: str
+    rows: list[str]
     sure: bool = True
 
 
@@ -70,10 +70,14 @@ class Row:
         return f"elsewhere: {self.elsewhere}" if self.elsewhere else "not yet"
 
 
-def rows_of(name: str) -> list[str]:
-    """Return the keys of the rows in the name of a test."""
-    found = NAME.match(name)
-    return [f"{row[0].upper()}{int(row[1:])}" for row in found[1][1:].split("_")] if found else []
+def rows_of(node: Function) -> list[str]:
+    """Return the keys of the rows that the markers of a test name."""
+    return [
+        str(ast.literal_eval(row))
+        for mark in node.decorator_list
+        if isinstance(mark, ast.Call) and ast.unparse(mark.func) == "pytest.mark.covers"
+        for row in mark.args
+    ]
 
 
 def place(key: str) -> tuple[str, int]:
@@ -104,19 +108,17 @@ def test_functions(root: Path) -> Iterator[tuple[Path, Function]]:
 def tests(root: Path = ROOT) -> Iterator[Test]:
     """Yield every test that names a row."""
     for path, node in test_functions(root):
-        if rows_of(node.name):
-            yield Test(node.name, path.relative_to(root).as_posix(), not doubtful(node))
-    for place in PLACES:
-        for path in sorted((root / place).rglob("tests/*.rs")):
-            for name in RUST.findall(path.read_text(encoding="utf-8")):
-                yield Test(name, path.relative_to(root).as_posix())
+        if rows := rows_of(node):
+            yield Test(node.name, path.relative_to(root).as_posix(), rows, not doubtful(node))
 
 
-def table(source: dict[str, Any], found: list[Test]) -> dict[str, Row]:
+def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
     """Return the rows by key, with their tests. Exits with a message if a test names a row that does not exist."""
     rows = {key: Row(key, **entry) for key, entry in source["rows"].items()}
-    for test in found:
-        for key in rows_of(test.name):
+    for test in marked:
+        for key in test.rows:
+            if key.startswith(HOSTILE):
+                continue
             if key not in rows:
                 raise SystemExit(
                     f"parity: {test.file}: {test.name} names {key}, which is not in docs/parity.toml"
@@ -151,10 +153,10 @@ def passed(paths: list[Path]) -> set[str]:
     for path in paths:
         for case in ElementTree.parse(path).iter("testcase"):
             name = case.get("name", "").partition("[")[0]
-            found = {child.tag for child in case}
-            if found & {"failure", "error"}:
+            outcomes = {child.tag for child in case}
+            if outcomes & {"failure", "error"}:
                 bad.add(name)
-            elif "skipped" not in found:
+            elif "skipped" not in outcomes:
                 good.add(name)
     return good - bad
 
@@ -164,8 +166,7 @@ def unproven(rows: dict[str, Row], good: set[str]) -> list[str]:
     return [
         f"{row.key} is claimed, and none of its tests passed"
         for row in rows.values()
-        if row.state.startswith(("works", "partly"))
-        and not any(test.name in good or test.file.endswith(".rs") for test in row.tests)
+        if row.state.startswith(("works", "partly")) and not any(test.name in good for test in row.tests)
     ]
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LIST = Path("docs/public-api.txt")
-ROOMS = ("core", "security", "consensus", "mesh", "ops")
+PACKAGES = ("core", "security", "consensus", "mesh", "ops")
 #: Packages that only Meshfold itself imports from.
 INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.|ops(?!\.packs$))")
 
@@ -22,9 +22,9 @@ INTERNAL = re.compile(r"meshfold\.(core\.(schema|actors\.)|mesh\.|ops(?!\.packs$
 def packages(root: Path) -> Iterator[tuple[str, Path]]:
     """Yield every public package, and the module of errors, as (dotted name, path)."""
     yield from (("meshfold.core.errors", path) for path in root.glob("core/python/meshfold/core/errors.py"))
-    for room in ROOMS:
-        base = root / room / "python"
-        for init in sorted(base.glob(f"meshfold/{room}/**/__init__.py")):
+    for package in PACKAGES:
+        base = root / package / "python"
+        for init in sorted(base.glob(f"meshfold/{package}/**/__init__.py")):
             parts = init.parent.relative_to(base).parts
             if not any(part.startswith("_") for part in parts) and not INTERNAL.match(".".join(parts)):
                 yield ".".join(parts), init

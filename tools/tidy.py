@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-ROOMS = ("core", "security", "consensus", "mesh", "ops")
-WITH_README = (*ROOMS, "native", "benchmarks", "examples", "integration", "helm", "tools")
+PACKAGES = ("core", "security", "consensus", "mesh", "ops")
+WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
 
 FILE_LINES_MAX = 800
 #: A function should fit on a screen. Its docstring does not count.
@@ -145,7 +145,7 @@ def namespace(root: Path, paths: list[Path]) -> Iterator[str]:
 
 def typed(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that every package has a py.typed file."""
-    wanted = [Path(room, "python/meshfold", room, "py.typed") for room in ROOMS]
+    wanted = [Path(package, "python/meshfold", package, "py.typed") for package in PACKAGES]
     wanted.append(Path("native/python/meshfold/py.typed"))
     for path in wanted:
         if path not in paths:
@@ -196,10 +196,10 @@ def exports(root: Path, paths: list[Path]) -> Iterator[str]:
 
 
 def readmes(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that every room has a README.md."""
-    for room in WITH_README:
-        if Path(room, "README.md") not in paths:
-            yield f"{room}/README.md: is missing"
+    """Check that every package has a README.md."""
+    for package in WITH_README:
+        if Path(package, "README.md") not in paths:
+            yield f"{package}/README.md: is missing"
     if Path("LICENSE") not in paths:
         yield "LICENSE: is missing"
 
@@ -251,7 +251,7 @@ def tools_named(root: Path, paths: list[Path]) -> Iterator[str]:
 
 
 def test_folders(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that folders of tests have no __init__.py. With it, test modules of two rooms could have the same name."""
+    """Check that folders of tests have no __init__.py. With it, test modules of two packages could have the same name."""
     for path in paths:
         if path.name == "__init__.py" and "tests" in path.parts:
             yield f"{path}: delete this file: tests are loaded by path"

@@ -30,7 +30,8 @@ def on(disk: SimDisk, recover_to: int | None = None) -> RaftLog:
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("seed", range(150))
-async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
+@pytest.mark.covers("HF9")
+async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes compactions, and recoveries from an earlier power cut."""
@@ -88,7 +89,8 @@ async def test_hf9_power_cut_at_any_operation_keeps_what_was_acknowledged(
         disk.crash(rng)
 
 
-async def test_hf1_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_space(
+@pytest.mark.covers("HF1")
+async def test_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Meanwhile a single voter answers reads, and keeps the leases of others alive."""
@@ -112,7 +114,8 @@ async def test_hf1_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_i
     await log.close()
 
 
-async def test_hf4_a_failed_sync_is_not_trusted_again_until_a_restart() -> None:
+@pytest.mark.covers("HF4")
+async def test_a_failed_sync_is_not_trusted_again_until_a_restart() -> None:
     disk = SimDisk()
     log = on(disk)
     await log.put("kept", b"1")
@@ -139,7 +142,8 @@ async def test_hf4_a_failed_sync_is_not_trusted_again_until_a_restart() -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.EACCES, errno.ENOSPC])
-async def test_hf5_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(number: int) -> None:
+@pytest.mark.covers("HF5")
+async def test_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(number: int) -> None:
     for broken in range(1, 8):
         disk = SimDisk()
 
@@ -154,7 +158,8 @@ async def test_hf5_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(num
         await on(disk).close()
 
 
-async def test_hf5_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) -> None:
+@pytest.mark.covers("HF5")
+async def test_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) -> None:
     log = RaftLog.alone(tmp_path)
     await log.put("a", b"1")
     await log.close()
@@ -166,7 +171,8 @@ async def test_hf5_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) 
         RaftLog.alone(tmp_path)
 
 
-async def test_hf3_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.covers("HF3")
+async def test_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log either opens with all acknowledged entries, or reports where it is damaged."""
     monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 300)
     disk = SimDisk()
@@ -326,7 +332,8 @@ def test_a_vote_survives_and_a_truncated_tail_does_not() -> None:
     store.close()
 
 
-async def test_hf3_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
+@pytest.mark.covers("HF3")
+async def test_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
     """A power failure causes only one of the two. With both, acknowledged entries may be lost."""
     disk = SimDisk()
     log = on(disk)
@@ -349,7 +356,8 @@ async def test_hf3_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_hf9_entries_behind_a_snapshot_are_durable_with_it(seed: int) -> None:
+@pytest.mark.covers("HF9")
+def test_entries_behind_a_snapshot_are_durable_with_it(seed: int) -> None:
     disk = SimDisk()
     store = LogStore(FOLDER, disk)
     store.append([Entry(index, 1, Kind.COMMAND, b"x" * 20) for index in range(1, 7)])
@@ -360,7 +368,8 @@ def test_hf9_entries_behind_a_snapshot_are_durable_with_it(seed: int) -> None:
     store.close()
 
 
-async def test_hf10_behind_a_disk_that_stands_still_only_so_many_wait(
+@pytest.mark.covers("HF10")
+async def test_behind_a_disk_that_stands_still_only_so_many_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Further callers wait until the disk works again. Reads are still possible."""

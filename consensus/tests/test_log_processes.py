@@ -72,7 +72,8 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-async def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path: Path) -> None:
+@pytest.mark.covers("HF2")
+async def test_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tmp_path: Path) -> None:
     seed = random.randrange(2**32)
     rng = random.Random(seed)
     highest = 0
@@ -115,7 +116,8 @@ async def test_hf2_kill_9_in_the_middle_of_writing_loses_nothing_acknowledged(tm
         await log.close()
 
 
-def test_hf1_a_file_that_may_not_grow_is_refused_and_then_goes_on(tmp_path: Path) -> None:
+@pytest.mark.covers("HF1")
+def test_a_file_that_may_not_grow_is_refused_and_then_goes_on(tmp_path: Path) -> None:
     done = subprocess.run(
         (sys.executable, "-c", FULL, str(tmp_path)), capture_output=True, text=True, check=True, timeout=100
     )
@@ -134,7 +136,8 @@ def test_a_process_that_holds_the_folder_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
-def test_hf5_a_folder_that_may_not_be_written_is_named() -> None:
+@pytest.mark.covers("HF5")
+def test_a_folder_that_may_not_be_written_is_named() -> None:
     code = (
         "import os, sys; from pathlib import Path; from meshfold.consensus import RaftLog;"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534);"

@@ -250,7 +250,8 @@ async def test_leadership_is_handed_over(group: Group) -> None:
                 await group.network.logs[await group.leader()].transfer(other)
 
 
-async def test_hf4_a_voter_whose_disk_fails_says_nothing_more_and_the_others_go_on(tmp_path: Path) -> None:
+@pytest.mark.covers("HF4")
+async def test_a_voter_whose_disk_fails_says_nothing_more_and_the_others_go_on(tmp_path: Path) -> None:
     group = Group(tmp_path)
     disk = SimDisk()
     log = group.start(1, disk=disk)

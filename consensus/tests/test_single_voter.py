@@ -79,7 +79,8 @@ async def test_a_watch_yields_old_and_new_without_a_gap(tmp_path: Path) -> None:
     await log.close()
 
 
-async def test_hf2_a_tail_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
+@pytest.mark.covers("HF2")
+async def test_a_tail_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
     log = await opened(tmp_path)
     index = await log.put("kept", b"value")
     term = log.status().term
@@ -98,7 +99,8 @@ async def test_hf2_a_tail_torn_at_any_byte_is_cut_and_what_was_acknowledged_stay
         assert path.read_bytes() == whole + encode_entry(Entry(index + 1, term + 1, Kind.EMPTY))
 
 
-async def test_hf7_files_of_the_future_are_read_like_any(tmp_path: Path) -> None:
+@pytest.mark.covers("HF7")
+async def test_files_of_the_future_are_read_like_any(tmp_path: Path) -> None:
     log = await opened(tmp_path)
     index = await log.put("kept", b"value")
     await log.close()
@@ -110,7 +112,8 @@ async def test_hf7_files_of_the_future_are_read_like_any(tmp_path: Path) -> None
     await log.close()
 
 
-async def test_hf3_a_fault_below_what_was_acknowledged_is_damage_with_its_offset(tmp_path: Path) -> None:
+@pytest.mark.covers("HF3")
+async def test_a_fault_below_what_was_acknowledged_is_damage_with_its_offset(tmp_path: Path) -> None:
     log = await opened(tmp_path)
     begun = (tmp_path / "log.1").stat().st_size
     await log.put("one", b"1")

@@ -49,7 +49,8 @@ PATHS: dict[str, tuple[Action, Callable[[GraphView, Event[float]], Any]]] = {
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_m111_every_path_is_refused_without_its_grant_and_open_with_it(path: str) -> None:
+@pytest.mark.covers("M111")
+def test_every_path_is_refused_without_its_grant_and_open_with_it(path: str) -> None:
     graph, _, reader, view = made()
     graph.flow.declare(POWER)
     action, call = PATHS[path]
@@ -69,7 +70,8 @@ def test_m111_every_path_is_refused_without_its_grant_and_open_with_it(path: str
     call(view, event)
 
 
-async def test_m111_awaiting_publishes_are_checked_too() -> None:
+@pytest.mark.covers("M111")
+async def test_awaiting_publishes_are_checked_too() -> None:
     graph, _, reader, view = made()
     with pytest.raises(GrantDenied):
         await _apublish(view)
@@ -78,7 +80,8 @@ async def test_m111_awaiting_publishes_are_checked_too() -> None:
     assert graph.flow.published(TEMPERATURE) == 2
 
 
-def test_m113_a_principal_is_not_made_by_name() -> None:
+@pytest.mark.covers("M113")
+def test_a_principal_is_not_made_by_name() -> None:
     graph, _, reader, _ = made()
     with pytest.raises(WiringError, match="cannot be made directly"):
         Principal(object(), "reader", reader.tag)
@@ -97,7 +100,8 @@ def test_m113_a_principal_is_not_made_by_name() -> None:
             graph.access.grant(fake, TEMPERATURE, Action.OWN)
 
 
-def test_m112_an_exported_route_shows_its_metadata_and_nothing_more() -> None:
+@pytest.mark.covers("M112")
+def test_an_exported_route_shows_its_metadata_and_nothing_more() -> None:
     graph, _, reader, view = made()
     graph.access.export(TEMPERATURE)
     event = view.latest(TEMPERATURE)
@@ -245,13 +249,15 @@ def test_chains_are_short() -> None:
         "a.b.c.d.e.f.>",
     ],
 )
-def test_hg17_patterns_are_whole_tokens(pattern: str) -> None:
+@pytest.mark.covers("HG17")
+def test_patterns_are_whole_tokens(pattern: str) -> None:
     graph, _, reader, _ = made()
     with pytest.raises(WiringError):
         graph.access.grant(reader, pattern, Action.META_READ)
 
 
-def test_m99_the_audit_has_time_principal_route_action_and_number() -> None:
+@pytest.mark.covers("M99")
+def test_the_audit_has_time_principal_route_action_and_number() -> None:
     graph, clock, reader, view = made()
     graph.access.grant(reader, TEMPERATURE, ALL)
     clock.advance(5)
@@ -266,7 +272,8 @@ def test_m99_the_audit_has_time_principal_route_action_and_number() -> None:
     assert (row.principal, row.route, row.action, row.allowed) == ("reader", TEMPERATURE.text, "OWN", True)
 
 
-def test_m99_the_audit_can_be_kept_on_a_route() -> None:
+@pytest.mark.covers("M99")
+def test_the_audit_can_be_kept_on_a_route() -> None:
     graph, _, reader, view = made()
     kept: Route[AuditRow] = route(
         "kiln-7", "audit", "entries", schema=Schema.json(AuditRow), plane="debug", variant="debug"
@@ -289,7 +296,8 @@ def test_m99_the_audit_can_be_kept_on_a_route() -> None:
     ]
 
 
-def test_m98_the_audit_of_a_route_is_shown_to_whoever_may_debug_it() -> None:
+@pytest.mark.covers("M98")
+def test_the_audit_of_a_route_is_shown_to_whoever_may_debug_it() -> None:
     graph, _, reader, view = made()
     other = route("kiln-7", "thermal", "other", schema=Schema.float())
     graph.access.grant(reader, TEMPERATURE, ALL | Action.DEBUG_READ)

@@ -91,7 +91,8 @@ def pair(left: int, right: int) -> int:
 
 
 @pytest.mark.parametrize("running", [False, True])
-def test_r30_every_edit_keeps_the_description_consistent(graph: Graph, net: Network, running: bool) -> None:
+@pytest.mark.covers("R30")
+def test_every_edit_keeps_the_description_consistent(graph: Graph, net: Network, running: bool) -> None:
     if running:
         net.start()
     net.add("a", Scale)
@@ -136,7 +137,8 @@ def test_r30_every_edit_keeps_the_description_consistent(graph: Graph, net: Netw
     assert [info.name for info in graph.operators()] == ["desk/b"] * running
 
 
-def test_r30_changes_of_an_edit_apply_together_or_not_at_all(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R30")
+def test_changes_of_an_edit_apply_together_or_not_at_all(graph: Graph, net: Network) -> None:
     net.add("it", double)
     net.add("total", Total, run="thread")
     net.connect("it.out", "total.value")
@@ -162,7 +164,8 @@ def test_r30_changes_of_an_edit_apply_together_or_not_at_all(graph: Graph, net: 
     assert found == [2, 4, 6, 8, 208]
 
 
-def test_r30_waiting_events_follow_a_rename_and_are_reported_when_they_are_removed(
+@pytest.mark.covers("R30")
+def test_waiting_events_follow_a_rename_and_are_reported_when_they_are_removed(
     graph: Graph, net: Network
 ) -> None:
     net.add("it", pair)
@@ -181,7 +184,8 @@ def test_r30_waiting_events_follow_a_rename_and_are_reported_when_they_are_remov
 @pytest.mark.parametrize(
     ("times", "stored"), [(40, False), (10, True), pytest.param(1000, False, marks=pytest.mark.slow)]
 )
-def test_r30_replacing_under_load_loses_and_repeats_nothing(
+@pytest.mark.covers("R30")
+def test_replacing_under_load_loses_and_repeats_nothing(
     graph: Graph, times: int, stored: bool, tmp_path: Path
 ) -> None:
     chance = random.Random(times)
@@ -233,7 +237,8 @@ def part(graph: Graph, name: str) -> Network:
     return made
 
 
-def test_r34_each_use_of_a_subgraph_has_its_own_state_parameters_and_initial_events(
+@pytest.mark.covers("R34")
+def test_each_use_of_a_subgraph_has_its_own_state_parameters_and_initial_events(
     graph: Graph, net: Network
 ) -> None:
     inner = part(graph, "inner")
@@ -253,7 +258,8 @@ def test_r34_each_use_of_a_subgraph_has_its_own_state_parameters_and_initial_eve
     assert net.route("x.Sum") == route("desk", "x.total", "out", schema=Schema.int())
 
 
-def test_r09_r34_a_policy_reaches_the_actors_of_nested_subgraphs(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R9", "R34")
+def test_a_policy_reaches_the_actors_of_nested_subgraphs(graph: Graph, net: Network) -> None:
     middle = Network(graph, "middle")
     middle.add("deep", part(graph, "inner"))
     middle.expose("value", "deep.Numbers")
@@ -264,7 +270,8 @@ def test_r09_r34_a_policy_reaches_the_actors_of_nested_subgraphs(graph: Graph, n
     assert net.redrive("it") == 1
 
 
-def test_r33_compose_prefixes_names_and_refuses_loose_ends(graph: Graph) -> None:
+@pytest.mark.covers("R33")
+def test_compose_prefixes_names_and_refuses_loose_ends(graph: Graph) -> None:
     left = part(graph, "left")
     right = part(graph, "right")
     with pytest.raises(WiringError, match="'left'"):
@@ -277,7 +284,8 @@ def test_r33_compose_prefixes_names_and_refuses_loose_ends(graph: Graph) -> None
     assert found == [1, 3]
 
 
-def test_r30_an_added_actor_that_cannot_start_takes_no_event_away(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R30")
+def test_an_added_actor_that_cannot_start_takes_no_event_away(graph: Graph, net: Network) -> None:
     class Late(Broken):
         def start(self, tick: Tick[None]) -> None:
             graph.publish(net.route("it.value"), 1)
@@ -296,7 +304,8 @@ def test_r30_an_added_actor_that_cannot_start_takes_no_event_away(graph: Graph, 
 
 
 @pytest.mark.parametrize("run", ["inline", "thread"])
-def test_r30_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net: Network, run: Run) -> None:
+@pytest.mark.covers("R30")
+def test_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net: Network, run: Run) -> None:
     class Late(Broken):
         def start(self, tick: Tick[None]) -> None:
             graph.publish(first, 1)
@@ -317,7 +326,8 @@ def test_r30_no_event_takes_a_connection_of_an_edit_that_fails(graph: Graph, net
     assert found == [2]
 
 
-def test_r30_a_network_stops_if_an_edit_cannot_be_undone(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R30")
+def test_a_network_stops_if_an_edit_cannot_be_undone(graph: Graph, net: Network) -> None:
     works = [True, False, True]
 
     class Moody(Total):
@@ -353,7 +363,8 @@ class Wide(Total):
 @pytest.mark.parametrize("run", ["inline", "thread"])
 @pytest.mark.parametrize("renames", [False, True])
 @pytest.mark.parametrize("fails", [False, True])
-def test_r30_an_actor_with_other_addresses_starts_before_connections_change(
+@pytest.mark.covers("R30")
+def test_an_actor_with_other_addresses_starts_before_connections_change(
     graph: Graph, net: Network, run: Run, renames: bool, fails: bool
 ) -> None:
     class Late(Total):
@@ -381,7 +392,8 @@ def test_r30_an_actor_with_other_addresses_starts_before_connections_change(
     assert (found[-1], kinds(net)) == (12, [])
 
 
-def test_r30_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R30")
+def test_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network) -> None:
     class Late(Total):
         def start(self, tick: Tick[Any]) -> None:
             tick.state.total += 100
@@ -398,7 +410,8 @@ def test_r30_a_start_does_not_overwrite_a_newer_state(graph: Graph, net: Network
 
 
 @pytest.mark.parametrize("run", ["inline", "thread", "loop"])
-def test_r30_what_an_added_source_sends_waits_for_the_end_of_the_edit(
+@pytest.mark.covers("R30")
+def test_what_an_added_source_sends_waits_for_the_end_of_the_edit(
     graph: Graph, net: Network, run: Run
 ) -> None:
     senders = list[Sender[int]]()
@@ -435,9 +448,8 @@ def test_r30_what_an_added_source_sends_waits_for_the_end_of_the_edit(
 
 
 @pytest.mark.parametrize("running", [False, True])
-def test_r02_a_failed_start_leaves_no_routes_and_no_schemas(
-    graph: Graph, net: Network, running: bool
-) -> None:
+@pytest.mark.covers("R2")
+def test_a_failed_start_leaves_no_routes_and_no_schemas(graph: Graph, net: Network, running: bool) -> None:
     @actor
     def shout(value: str) -> str:
         return value.upper()
@@ -468,9 +480,8 @@ def test_r02_a_failed_start_leaves_no_routes_and_no_schemas(
 
 
 @pytest.mark.parametrize("wrong", [3, b"it", ["it"]])
-def test_r02_a_name_or_option_of_another_type_is_a_wiring_error(
-    graph: Graph, net: Network, wrong: Any
-) -> None:
+@pytest.mark.covers("R2")
+def test_a_name_or_option_of_another_type_is_a_wiring_error(graph: Graph, net: Network, wrong: Any) -> None:
     net.add("it", Scale)
     net.add("next", Scale)
     spec = net.describe()

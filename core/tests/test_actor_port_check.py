@@ -34,7 +34,8 @@ def define(line: str, folder: Path) -> None:
         "tick[self.trade]",
     ],
 )
-def test_r10_an_undeclared_port_is_refused_with_the_class(line: str, tmp_path: Path) -> None:
+@pytest.mark.covers("R10")
+def test_an_undeclared_port_is_refused_with_the_class(line: str, tmp_path: Path) -> None:
     with pytest.raises(WiringError, match=r"run, line 8: .*Match\."):
         define(line, tmp_path)
 
@@ -48,5 +49,6 @@ def test_r10_an_undeclared_port_is_refused_with_the_class(line: str, tmp_path: P
         "[tick['x'] for tick in ()]",
     ],
 )
-def test_r10_what_may_be_right_is_left_to_the_tick(line: str, tmp_path: Path) -> None:
+@pytest.mark.covers("R10")
+def test_what_may_be_right_is_left_to_the_tick(line: str, tmp_path: Path) -> None:
     define(line, tmp_path)

@@ -46,7 +46,8 @@ def share(begin: float, end: float) -> range:
         pytest.param([*MIXED, "process"], share(0.995, 1), False, id="processes", marks=pytest.mark.slow),
     ],
 )
-def test_r05_r13_r14_random_networks_match_the_reference(
+@pytest.mark.covers("R5", "R13", "R14")
+def test_random_networks_match_the_reference(
     runs: list[Run], seeds: range, stored: bool, tmp_path: Path
 ) -> None:
     with Keyspace(tmp_path / "desk.db") as store:

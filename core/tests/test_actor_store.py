@@ -46,7 +46,8 @@ def store(tmp_path: Path) -> Iterator[Keyspace]:
 @pytest.mark.parametrize(
     "kills", [1, pytest.param(int(os.environ.get("ACTOR_KILLS", "15")), marks=pytest.mark.slow)]
 )
-def test_r08_after_sigkill_state_outputs_and_inputs_agree(tmp_path: Path, kills: int) -> None:
+@pytest.mark.covers("R8")
+def test_after_sigkill_state_outputs_and_inputs_agree(tmp_path: Path, kills: int) -> None:
     events = 30 * kills + 10
     command = [sys.executable, Path(__file__).with_name("killed_network.py"), tmp_path, events, kills]
     subprocess.run([*map(str, command)], check=True)
@@ -64,7 +65,8 @@ def test_r08_after_sigkill_state_outputs_and_inputs_agree(tmp_path: Path, kills:
         expected = [*accumulate(expected)]
 
 
-def test_r03_r18_a_new_process_continues_and_repeats_no_initial_events(store: Keyspace) -> None:
+@pytest.mark.covers("R3", "R18")
+def test_a_new_process_continues_and_repeats_no_initial_events(store: Keyspace) -> None:
     found: list[Any] = []
     for initial in (1, 1, 20):
         graph = Graph()
@@ -78,7 +80,8 @@ def test_r03_r18_a_new_process_continues_and_repeats_no_initial_events(store: Ke
     assert not any("DELIVERY_DUPLICATED" in event.taints for event in found)
 
 
-def test_r15_a_durable_connection_keeps_events_on_disk_while_its_reader_is_stopped(store: Keyspace) -> None:
+@pytest.mark.covers("R15")
+def test_a_durable_connection_keeps_events_on_disk_while_its_reader_is_stopped(store: Keyspace) -> None:
     def network(graph: Graph, reader: type[Actor], kept: Keyspace | None) -> Network:
         net = Network(graph, "desk", store=kept)
         net.add("it", double)
@@ -102,7 +105,8 @@ def test_r15_a_durable_connection_keeps_events_on_disk_while_its_reader_is_stopp
     assert [*store.keys("network", "desk", "spool")] == []
 
 
-def test_r08_nothing_is_sent_that_is_not_on_disk(store: Keyspace, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.covers("R8")
+def test_nothing_is_sent_that_is_not_on_disk(store: Keyspace, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise StoreUnavailable("the disk is full")
 
@@ -124,7 +128,8 @@ def test_r08_nothing_is_sent_that_is_not_on_disk(store: Keyspace, monkeypatch: p
         until(lambda: found == [1])
 
 
-def test_r08_a_state_that_cannot_be_saved_fails_its_tick(store: Keyspace) -> None:
+@pytest.mark.covers("R8")
+def test_a_state_that_cannot_be_saved_fails_its_tick(store: Keyspace) -> None:
     class Keeps(Total):
         def run(self, tick: Tick[Any]) -> None:
             tick.state.total = object()

@@ -46,7 +46,8 @@ class Calls(Actor):
 
 @pytest.mark.parametrize("run", ["inline", "thread"])
 @pytest.mark.parametrize("emits", [False, True])
-def test_r08_the_first_result_stands_if_a_tick_ends_while_a_value_is_encoded(
+@pytest.mark.covers("R8")
+def test_the_first_result_stands_if_a_tick_ends_while_a_value_is_encoded(
     net: Network, run: Run, emits: bool
 ) -> None:
     def call(tick: Tick[None]) -> None:
@@ -73,7 +74,8 @@ def test_r08_the_first_result_stands_if_a_tick_ends_while_a_value_is_encoded(
 
 
 @pytest.mark.parametrize("run", ["inline", "thread"])
-def test_r08_a_tick_that_is_kept_stays_ended_and_is_not_used_again(net: Network, run: Run) -> None:
+@pytest.mark.covers("R8")
+def test_a_tick_that_is_kept_stays_ended_and_is_not_used_again(net: Network, run: Run) -> None:
     kept = list[Tick[None]]()
 
     def call(tick: Tick[None]) -> None:
@@ -116,7 +118,8 @@ def test_done_checks_its_arguments_and_keeps_no_references(net: Network) -> None
     assert (sys.getrefcount(box), found) == (before, [box] * 20)
 
 
-def test_r14_results_of_a_process_are_settled_together_and_wait_for_no_later_tick(
+@pytest.mark.covers("R14")
+def test_results_of_a_process_are_settled_together_and_wait_for_no_later_tick(
     net: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = list[int]()

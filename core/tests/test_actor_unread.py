@@ -96,7 +96,8 @@ def test_unread_ports_have_the_same_events_counters_and_order_of_calls(seed: int
 
 
 @pytest.mark.parametrize("run", ["inline", "thread"])
-def test_r08_a_tick_that_the_actor_keeps_stays_ended_and_keeps_its_inputs(run: Run) -> None:
+@pytest.mark.covers("R8")
+def test_a_tick_that_the_actor_keeps_stays_ended_and_keeps_its_inputs(run: Run) -> None:
     kept: list[Tick[None]] = []
 
     class Keeper(Actor):

@@ -80,7 +80,8 @@ HERE = pytest.mark.parametrize("run", ["inline", "thread", "loop"])
 
 
 @pytest.mark.parametrize("run", ["inline", "thread", "loop", "process"])
-def test_r01_r14_results_and_lineage_are_the_same_wherever_an_actor_runs(
+@pytest.mark.covers("R1", "R14")
+def test_results_and_lineage_are_the_same_wherever_an_actor_runs(
     graph: Graph, net: Network, run: Run
 ) -> None:
     net.add("it", double, run=run, workers=2 if run in ("thread", "process") else 1)
@@ -94,7 +95,8 @@ def test_r01_r14_results_and_lineage_are_the_same_wherever_an_actor_runs(
     ]
 
 
-def test_r01_r14_coroutines_run_at_once_and_their_results_keep_the_order(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R1", "R14")
+def test_coroutines_run_at_once_and_their_results_keep_the_order(graph: Graph, net: Network) -> None:
     ended = [asyncio.Event() for _ in range(8)]
 
     @actor
@@ -125,7 +127,8 @@ def test_r01_r14_coroutines_run_at_once_and_their_results_keep_the_order(graph: 
         {"worker": 2},
     ],
 )
-def test_r14_a_way_to_run_that_cannot_work_is_refused(net: Network, options: dict[str, Any]) -> None:
+@pytest.mark.covers("R14")
+def test_a_way_to_run_that_cannot_work_is_refused(net: Network, options: dict[str, Any]) -> None:
     with pytest.raises(WiringError):
         net.add("it", Total, **options)
     assert net.actors() == []
@@ -145,7 +148,8 @@ class AsyncBurst(Actor):
 
 
 @pytest.mark.parametrize(("kind", "run"), [(Burst, "thread"), (AsyncBurst, "loop"), (Burst, "process")])
-def test_r07_send_waits_for_credit_and_does_not_freeze_after_55_values(
+@pytest.mark.covers("R7")
+def test_send_waits_for_credit_and_does_not_freeze_after_55_values(
     graph: Graph, net: Network, kind: type[Actor], run: Run
 ) -> None:
     net.add("it", kind, run=run)
@@ -157,7 +161,8 @@ def test_r07_send_waits_for_credit_and_does_not_freeze_after_55_values(
         assert [next(events).value for _ in range(301)] == [*range(300), -1]
 
 
-def test_r07_try_send_raises_when_the_credit_is_used_up(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R7")
+def test_try_send_raises_when_the_credit_is_used_up(graph: Graph, net: Network) -> None:
     credits: list[int] = []
     published = threading.Event()
 
@@ -177,7 +182,8 @@ def test_r07_try_send_raises_when_the_credit_is_used_up(graph: Graph, net: Netwo
 
 
 @HERE
-def test_r07_r08_what_a_repeated_tick_sends_again_is_marked(graph: Graph, net: Network, run: Run) -> None:
+@pytest.mark.covers("R7", "R8")
+def test_what_a_repeated_tick_sends_again_is_marked(graph: Graph, net: Network, run: Run) -> None:
     class Twice(Burst):
         def run(self, tick: Tick[None]) -> None:
             tick.send(self.out, 1)
@@ -194,7 +200,8 @@ def test_r07_r08_what_a_repeated_tick_sends_again_is_marked(graph: Graph, net: N
 
 
 @HERE
-def test_r08_a_taint_bound_refuses_the_whole_tick(graph: Graph, net: Network, run: Run) -> None:
+@pytest.mark.covers("R8")
+def test_a_taint_bound_refuses_the_whole_tick(graph: Graph, net: Network, run: Run) -> None:
     class Both(Total):
         strict = Out(int)
 
@@ -213,7 +220,8 @@ def test_r08_a_taint_bound_refuses_the_whole_tick(graph: Graph, net: Network, ru
     assert reported(net, "failed").error.startswith("TaintExceeded")
 
 
-def test_r09_r15_a_stopped_actor_holds_up_or_sheds_its_producers(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R9", "R15")
+def test_a_stopped_actor_holds_up_or_sheds_its_producers(graph: Graph, net: Network) -> None:
     net.add("it", Fragile, on_failure=Stop())
     for name, flow in (("whole", None), ("lossy", FlowPolicy("isolate"))):
         net.add(name, double)
@@ -233,7 +241,8 @@ def test_r09_r15_a_stopped_actor_holds_up_or_sheds_its_producers(graph: Graph, n
     assert found == [*range(10, 25, 2)]
 
 
-def test_r15_a_cycle_needs_a_connection_that_may_drop(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R15")
+def test_a_cycle_needs_a_connection_that_may_drop(graph: Graph, net: Network) -> None:
     class Down(Burst):
         def run(self, tick: Tick[None]) -> None:
             tick.done(**({"out": tick[self.value] - 1} if tick[self.value] else {}))
@@ -256,7 +265,8 @@ def test_r15_a_cycle_needs_a_connection_that_may_drop(graph: Graph, net: Network
 # Failures
 
 
-def test_r09_r17_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
+@pytest.mark.covers("R9", "R17")
+def test_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
     graph: Graph, net: Network, clock: ManualClock
 ) -> None:
     broken = {1}
@@ -293,7 +303,8 @@ def test_r09_r17_a_tick_is_retried_after_growing_pauses_and_then_put_aside(
 
 
 @HERE
-def test_r09_an_actor_stops_instead_of_losing_a_dead_letter(net: Network, run: Run) -> None:
+@pytest.mark.covers("R9")
+def test_an_actor_stops_instead_of_losing_a_dead_letter(net: Network, run: Run) -> None:
     net.add("it", Fragile, run=run, on_failure=DeadLetter(capacity=1))
     feed(net, 10, 10)
     assert not net.drain()
@@ -304,7 +315,8 @@ def test_r09_an_actor_stops_instead_of_losing_a_dead_letter(net: Network, run: R
 
 
 @HERE
-def test_r09_a_restart_has_the_last_state_and_a_limit(
+@pytest.mark.covers("R9")
+def test_a_restart_has_the_last_state_and_a_limit(
     graph: Graph, net: Network, clock: ManualClock, run: Run
 ) -> None:
     lives: list[tuple[str, Actor]] = []
@@ -329,7 +341,8 @@ def test_r09_a_restart_has_the_last_state_and_a_limit(
     assert len({made for _, made in lives}) == 3
 
 
-def test_r14_a_thread_that_exceeds_its_deadline_is_replaced_and_its_output_refused(
+@pytest.mark.covers("R14")
+def test_a_thread_that_exceeds_its_deadline_is_replaced_and_its_output_refused(
     graph: Graph, net: Network
 ) -> None:
     release = threading.Event()
@@ -354,7 +367,8 @@ def test_r14_a_thread_that_exceeds_its_deadline_is_replaced_and_its_output_refus
     assert kinds(net)[:3] == ["abandoned", "failed", "retried"]
 
 
-def test_r14_a_coroutine_that_exceeds_its_deadline_is_cancelled(net: Network) -> None:
+@pytest.mark.covers("R14")
+def test_a_coroutine_that_exceeds_its_deadline_is_cancelled(net: Network) -> None:
     @actor
     async def never(value: int) -> None:
         await asyncio.Event().wait()
@@ -366,7 +380,8 @@ def test_r14_a_coroutine_that_exceeds_its_deadline_is_cancelled(net: Network) ->
 
 
 @pytest.mark.slow
-def test_r14_a_process_that_fails_dies_or_hangs_loses_nothing(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R14")
+def test_a_process_that_fails_dies_or_hangs_loses_nothing(graph: Graph, net: Network) -> None:
     net.add("it", Fragile, run="process", deadline=4.0, on_failure=Retry(9, backoff=0))
     found = results(graph, net, "it.out")
     feed(net, 1, 10, 1, 100, 1, 1000, 1)
@@ -391,7 +406,8 @@ def test_a_worker_process_imports_nothing_from_the_working_directory(
     assert "PYTHONSAFEPATH" not in os.environ
 
 
-def test_r14_an_actor_that_no_process_can_import_is_refused(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R14")
+def test_an_actor_that_no_process_can_import_is_refused(graph: Graph, net: Network) -> None:
     net.add("it", type("Local", (Total,), {}), run="process")
     with pytest.raises(WiringError, match="top level of a module"):
         net.start()
@@ -402,7 +418,8 @@ def test_r14_an_actor_that_no_process_can_import_is_refused(graph: Graph, net: N
 
 
 @HERE
-def test_r12_a_pool_is_ordered_bounded_and_part_of_the_tick(graph: Graph, net: Network, run: Run) -> None:
+@pytest.mark.covers("R12")
+def test_a_pool_is_ordered_bounded_and_part_of_the_tick(graph: Graph, net: Network, run: Run) -> None:
     class Votes(Actor):
         value = In(str)
         out = Out(str)
@@ -435,7 +452,8 @@ def test_a_checkpoint_of_the_graph_has_the_state(
     assert found == [1, 2, 2]
 
 
-def test_r16_generic_ports_take_ordinary_schemas_from_their_connections(net: Network) -> None:
+@pytest.mark.covers("R16")
+def test_generic_ports_take_ordinary_schemas_from_their_connections(net: Network) -> None:
     class Pass(Actor):
         in_ = In[Any](Var("T"))
         out = Out[Any](Var("T"))
@@ -458,7 +476,8 @@ def test_r16_generic_ports_take_ordinary_schemas_from_their_connections(net: Net
 
 
 @HERE
-def test_r02_r18_nothing_runs_if_one_actor_cannot_start(graph: Graph, net: Network, run: Run) -> None:
+@pytest.mark.covers("R2", "R18")
+def test_nothing_runs_if_one_actor_cannot_start(graph: Graph, net: Network, run: Run) -> None:
     problems = [OSError("in use"), None]
     stops = list[str]()
 
@@ -484,7 +503,8 @@ def test_r02_r18_nothing_runs_if_one_actor_cannot_start(graph: Graph, net: Netwo
 
 
 @HERE
-def test_r18_sources_timers_and_leftovers(graph: Graph, net: Network, clock: ManualClock, run: Run) -> None:
+@pytest.mark.covers("R18")
+def test_sources_timers_and_leftovers(graph: Graph, net: Network, clock: ManualClock, run: Run) -> None:
     senders: list[Sender[str]] = []
 
     class Source(Actor):
@@ -513,7 +533,8 @@ def test_r18_sources_timers_and_leftovers(graph: Graph, net: Network, clock: Man
 
 
 @HERE
-def test_r18_stopping_and_starting_under_load_loses_and_repeats_nothing(
+@pytest.mark.covers("R18")
+def test_stopping_and_starting_under_load_loses_and_repeats_nothing(
     graph: Graph, net: Network, run: Run
 ) -> None:
     net.add("it", double, run=run)
@@ -543,7 +564,8 @@ def test_r18_stopping_and_starting_under_load_loses_and_repeats_nothing(
     assert found == [*range(2, 2 * len(sent) + 1, 2)]
 
 
-def test_r18_a_tick_that_waits_for_credit_ends_when_the_network_stops(graph: Graph, net: Network) -> None:
+@pytest.mark.covers("R18")
+def test_a_tick_that_waits_for_credit_ends_when_the_network_stops(graph: Graph, net: Network) -> None:
     net.add("it", Burst, run="thread")
     with graph.stream(net.route("it.out"), capacity=4, overflow="block") as stream:
         feed(net, 50)
@@ -583,7 +605,8 @@ def test_closing_the_graph_ends_the_workers_and_frees_everything(run: Run) -> No
     assert held() is None
 
 
-def test_r18_sigterm_drains() -> None:
+@pytest.mark.covers("R18")
+def test_sigterm_drains() -> None:
     program = """if True:
         import os, signal, time
         from meshfold.core import Graph

@@ -97,7 +97,8 @@ def counters(graph: Graph, net: Network, port: str) -> tuple[int, int, int, dict
 # Declaring
 
 
-def test_r02_an_unknown_actor_in_a_connection_is_an_error_at_that_call(graph: Graph) -> None:
+@pytest.mark.covers("R2")
+def test_an_unknown_actor_in_a_connection_is_an_error_at_that_call(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("first", double)
     with pytest.raises(WiringError, match=r"no port 'frist.out'; did you mean first.out"):
@@ -109,7 +110,8 @@ def test_r02_an_unknown_actor_in_a_connection_is_an_error_at_that_call(graph: Gr
     assert graph.latest(net.route("first.out")).value == 8  # type: ignore[union-attr]
 
 
-def test_r02_what_is_wrong_is_refused_when_it_is_declared_and_nothing_changes(graph: Graph) -> None:
+@pytest.mark.covers("R2")
+def test_what_is_wrong_is_refused_when_it_is_declared_and_nothing_changes(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("first", double)
     net.add("second", double)
@@ -133,7 +135,8 @@ def test_r02_what_is_wrong_is_refused_when_it_is_declared_and_nothing_changes(gr
             net.expose(name, "shout.text")
 
 
-def test_r02_a_network_starts_as_a_whole_or_not_at_all(graph: Graph) -> None:
+@pytest.mark.covers("R2")
+def test_a_network_starts_as_a_whole_or_not_at_all(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("first", double)
     net.add("second", double)
@@ -145,7 +148,8 @@ def test_r02_a_network_starts_as_a_whole_or_not_at_all(graph: Graph) -> None:
     assert list(net.events(timeout=0)) == []
 
 
-def test_r02_a_cycle_is_refused_with_the_names_of_its_actors(graph: Graph) -> None:
+@pytest.mark.covers("R2")
+def test_a_cycle_is_refused_with_the_names_of_its_actors(graph: Graph) -> None:
     net = Network(graph, "desk")
     for name in "abcd":
         net.add(name, double)
@@ -160,7 +164,8 @@ def test_r02_a_cycle_is_refused_with_the_names_of_its_actors(graph: Graph) -> No
     assert graph.latest(net.route("d.out")).value == 16  # type: ignore[union-attr]
 
 
-def test_r02_starting_and_closing_twice_changes_nothing(graph: Graph) -> None:
+@pytest.mark.covers("R2")
+def test_starting_and_closing_twice_changes_nothing(graph: Graph) -> None:
     net = started(graph, double)
     net.start()
     found = results(graph, net, "it.out")
@@ -177,7 +182,8 @@ def test_two_networks_of_one_name_do_not_run_the_same_actor(graph: Graph) -> Non
         started(graph, double)
 
 
-def test_r01_ports_are_inherited_and_an_instance_belongs_to_one_place(graph: Graph) -> None:
+@pytest.mark.covers("R1")
+def test_ports_are_inherited_and_an_instance_belongs_to_one_place(graph: Graph) -> None:
     class Half(Sum):
         rest = Out(int)
 
@@ -214,7 +220,8 @@ def test_a_class_or_function_that_cannot_be_an_actor_is_refused() -> None:
             return value * by
 
 
-def test_r11_settings_are_checked_when_the_actor_is_added(graph: Graph) -> None:
+@pytest.mark.covers("R11")
+def test_settings_are_checked_when_the_actor_is_added(graph: Graph) -> None:
     class Scale(Actor):
         value = In(float)
         out = Out(float)
@@ -248,7 +255,8 @@ def test_r11_settings_are_checked_when_the_actor_is_added(graph: Graph) -> None:
 # Initial events
 
 
-def test_r03_initial_events_arrive_in_order_however_many_there_are(graph: Graph) -> None:
+@pytest.mark.covers("R3")
+def test_initial_events_arrive_in_order_however_many_there_are(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("it", double)
     found = results(graph, net, "it.out")
@@ -259,7 +267,8 @@ def test_r03_initial_events_arrive_in_order_however_many_there_are(graph: Graph)
     assert found == [2 * value for value in range(100_000)]
 
 
-def test_r03_initial_events_are_checked_at_once_and_not_repeated_by_a_restart(graph: Graph) -> None:
+@pytest.mark.covers("R3")
+def test_initial_events_are_checked_at_once_and_not_repeated_by_a_restart(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("it", double)
     found = results(graph, net, "it.out")
@@ -278,7 +287,8 @@ def test_r03_initial_events_are_checked_at_once_and_not_repeated_by_a_restart(gr
     assert found == [2, 4, 6]
 
 
-def test_r03_initial_events_of_one_input_do_not_keep_those_of_another_waiting(graph: Graph) -> None:
+@pytest.mark.covers("R3")
+def test_initial_events_of_one_input_do_not_keep_those_of_another_waiting(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("it", Zip)
     found = results(graph, net, "it.out")
@@ -289,7 +299,8 @@ def test_r03_initial_events_of_one_input_do_not_keep_those_of_another_waiting(gr
     assert found == [[value, value] for value in range(1000)]
 
 
-def test_r03_initial_events_without_room_follow_when_there_is_room(graph: Graph) -> None:
+@pytest.mark.covers("R3")
+def test_initial_events_without_room_follow_when_there_is_room(graph: Graph) -> None:
     net = Network(graph, "desk")
     net.add("it", Zip)
     found = results(graph, net, "it.out")
@@ -306,7 +317,8 @@ def test_r03_initial_events_without_room_follow_when_there_is_room(graph: Graph)
 # Inputs
 
 
-def test_r04_inputs_have_the_type_of_their_port(graph: Graph) -> None:
+@pytest.mark.covers("R4")
+def test_inputs_have_the_type_of_their_port(graph: Graph) -> None:
     np = pytest.importorskip("numpy")
     seen: list[Any] = []
 
@@ -328,7 +340,8 @@ def test_r04_inputs_have_the_type_of_their_port(graph: Graph) -> None:
     assert seen[2] == {"a": 1}
 
 
-def test_r04_a_tick_has_the_event_that_waited_longest_with_its_envelope(graph: Graph) -> None:
+@pytest.mark.covers("R4")
+def test_a_tick_has_the_event_that_waited_longest_with_its_envelope(graph: Graph) -> None:
     seen: list[tuple[str, int, str | None, list[str]]] = []
     missing: list[str] = []
 
@@ -361,7 +374,8 @@ def test_r04_a_tick_has_the_event_that_waited_longest_with_its_envelope(graph: G
     assert "it.left has no event in this tick" in missing[0]
 
 
-def test_r05_zip_takes_the_oldest_event_of_each_input_and_loses_none(graph: Graph) -> None:
+@pytest.mark.covers("R5")
+def test_zip_takes_the_oldest_event_of_each_input_and_loses_none(graph: Graph) -> None:
     net = started(graph, Zip)
     found = results(graph, net, "it.out")
     net.publish("it.left", 1)
@@ -378,7 +392,8 @@ def test_r05_zip_takes_the_oldest_event_of_each_input_and_loses_none(graph: Grap
     assert sorted(result.parents) == sorted(causes)
 
 
-def test_r05_zip_makes_producers_wait_when_an_input_is_full(graph: Graph) -> None:
+@pytest.mark.covers("R5")
+def test_zip_makes_producers_wait_when_an_input_is_full(graph: Graph) -> None:
     net = started(graph, Zip)
     found = results(graph, net, "it.out")
     left = net.route("it.left")
@@ -396,7 +411,8 @@ def test_r05_zip_makes_producers_wait_when_an_input_is_full(graph: Graph) -> Non
     assert found == [[value, value] for value in range(100)]
 
 
-def test_r05_latest_has_a_tick_for_each_event_once_every_input_has_a_value(graph: Graph) -> None:
+@pytest.mark.covers("R5")
+def test_latest_has_a_tick_for_each_event_once_every_input_has_a_value(graph: Graph) -> None:
     net = started(graph, Latest)
     found = results(graph, net, "it.out")
     for port, value in (("left", 1), ("left", 5), ("right", 2), ("right", 3), ("left", 6)):
@@ -406,7 +422,8 @@ def test_r05_latest_has_a_tick_for_each_event_once_every_input_has_a_value(graph
     assert counters(graph, net, "it.right") == (2, 2, 0, {})
 
 
-def test_r05_by_key_takes_events_with_the_same_key_and_counts_those_it_gives_up(graph: Graph) -> None:
+@pytest.mark.covers("R5")
+def test_by_key_takes_events_with_the_same_key_and_counts_those_it_gives_up(graph: Graph) -> None:
     class Match(Actor):
         wait = by_key(field("article"))
         order = In(dict[str, Any], capacity=2)
@@ -428,7 +445,8 @@ def test_r05_by_key_takes_events_with_the_same_key_and_counts_those_it_gives_up(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_r05_waiting_matches_a_simple_reference(seed: int) -> None:
+@pytest.mark.covers("R5")
+def test_waiting_matches_a_simple_reference(seed: int) -> None:
     chance = random.Random(seed)
     events = [(chance.choice(("left", "right")), value) for value in range(200)]
     waiting: dict[str, list[int]] = defaultdict(list)
@@ -452,7 +470,8 @@ def test_r05_waiting_matches_a_simple_reference(seed: int) -> None:
 # Results
 
 
-def test_r06_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph) -> None:
+@pytest.mark.covers("R6")
+def test_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph) -> None:
     class Count(Actor):
         value = In(int)
         each = Out(int)
@@ -477,7 +496,8 @@ def test_r06_everything_is_sent_in_order_when_the_tick_is_complete(graph: Graph)
     assert order == [("each", 0), ("each", 1), ("each", 2), ("last", 2), ("each", -1)]
 
 
-def test_r08_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> None:
+@pytest.mark.covers("R8")
+def test_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) -> None:
     net = started(graph, Sum)
     found = results(graph, net, "it.out")
     steps = results(graph, net, "it.steps")
@@ -496,7 +516,8 @@ def test_r08_a_tick_that_fails_sends_nothing_and_leaves_the_state(graph: Graph) 
     assert graph.failures()[0] == graph.operators()[0].failed == 5
 
 
-def test_r09_a_failure_is_reported_with_its_tick_and_inputs(graph: Graph) -> None:
+@pytest.mark.covers("R9")
+def test_a_failure_is_reported_with_its_tick_and_inputs(graph: Graph) -> None:
     @actor
     def divide(value: int, by: int) -> float:
         return value / by
@@ -509,7 +530,8 @@ def test_r09_a_failure_is_reported_with_its_tick_and_inputs(graph: Graph) -> Non
     assert failed == NetworkEvent(kind="failed", actor="it", tick=ids[1], attempt=1, error=error, inputs=ids)
 
 
-def test_r08_the_first_result_of_a_tick_stands(graph: Graph) -> None:
+@pytest.mark.covers("R8")
+def test_the_first_result_of_a_tick_stands(graph: Graph) -> None:
     ticks: list[Tick[None]] = []
 
     class Twice(Actor):
@@ -537,7 +559,8 @@ def test_r08_the_first_result_of_a_tick_stands(graph: Graph) -> None:
             use()
 
 
-def test_r10_an_output_of_another_actor_is_an_error_inside_the_tick(graph: Graph) -> None:
+@pytest.mark.covers("R10")
+def test_an_output_of_another_actor_is_an_error_inside_the_tick(graph: Graph) -> None:
     errors: list[str] = []
 
     class Wrong(Actor):
@@ -563,7 +586,8 @@ def test_r10_an_output_of_another_actor_is_an_error_inside_the_tick(graph: Graph
 
 
 @pytest.mark.timeout(60)
-def test_r13_two_actors_behind_one_get_every_event(graph: Graph) -> None:
+@pytest.mark.covers("R13")
+def test_two_actors_behind_one_get_every_event(graph: Graph) -> None:
     for round_ in range(20):
         net = Network(graph, f"desk-{round_}")
         for name in ("source", "left", "right", "both"):
@@ -580,7 +604,8 @@ def test_r13_two_actors_behind_one_get_every_event(graph: Graph) -> None:
         assert found["both"] == [8 * (place // 2) for place in range(400)]
 
 
-def test_r13_a_reader_that_loses_nothing_holds_the_sender_up_and_a_lossy_one_does_not(graph: Graph) -> None:
+@pytest.mark.covers("R13")
+def test_a_reader_that_loses_nothing_holds_the_sender_up_and_a_lossy_one_does_not(graph: Graph) -> None:
     net = Network(graph, "desk")
     for name in ("source", "left", "right"):
         net.add(name, double)
@@ -641,7 +666,8 @@ def test_actors_are_operators_in_listings_lineage_and_diagrams(graph: Graph) -> 
     assert [entry.name for entry in graph.manifest().operators] == ["desk/first", "desk/second"]
 
 
-def test_r17_a_slow_reader_of_reports_is_told_what_it_missed(graph: Graph) -> None:
+@pytest.mark.covers("R17")
+def test_a_slow_reader_of_reports_is_told_what_it_missed(graph: Graph) -> None:
     net = started(graph, Sum)
     graph.publish_many(net.route("it.value"), [-1] * 1100)
     assert len(list(net.events(timeout=0))) == 1024

@@ -85,9 +85,8 @@ def failure(net: Network) -> str:
 
 @pytest.mark.parametrize("content_type", [None, "video/raw"])
 @pytest.mark.parametrize("size", [0, 1, 9_000_001])
-def test_r40_a_stream_arrives_whole_with_its_id_as_key(
-    net: Network, size: int, content_type: str | None
-) -> None:
+@pytest.mark.covers("R40")
+def test_a_stream_arrives_whole_with_its_id_as_key(net: Network, size: int, content_type: str | None) -> None:
     data = random.Random(size).randbytes(size)
     reader = pair(
         net,
@@ -102,7 +101,8 @@ def test_r40_a_stream_arrives_whole_with_its_id_as_key(
     )
 
 
-def test_r40_a_full_stream_is_bounded_and_its_writer_has_a_deadline(net: Network) -> None:
+@pytest.mark.covers("R40")
+def test_a_full_stream_is_bounded_and_its_writer_has_a_deadline(net: Network) -> None:
     """In reflow, a full buffer freezes the process."""
     full = threading.Event()
     written = []
@@ -120,12 +120,14 @@ def test_r40_a_full_stream_is_bounded_and_its_writer_has_a_deadline(net: Network
     assert reader.next().because == "writer"
 
 
-def test_r40_the_writer_hears_that_its_reader_left(net: Network) -> None:
+@pytest.mark.covers("R40")
+def test_the_writer_hears_that_its_reader_left(net: Network) -> None:
     assert pair(net, endless, Reader(lambda got: next(iter(got)))).next() == CHUNK
     assert failure(net).startswith(StreamClosed.__name__)
 
 
-def test_r40_behind_templates_the_writer_stops_when_the_last_reader_has_left(net: Network) -> None:
+@pytest.mark.covers("R40")
+def test_behind_templates_the_writer_stops_when_the_last_reader_has_left(net: Network) -> None:
     net.add("write", Writer(endless))
     net.add("tee", template("tee"))
     net.add("a", Reader(lambda got: None))
@@ -139,7 +141,8 @@ def test_r40_behind_templates_the_writer_stops_when_the_last_reader_has_left(net
 
 
 @pytest.mark.parametrize("how", ["raises", "forgets", pytest.param("hangs", marks=pytest.mark.slow)])
-def test_r41_the_reader_gets_an_error_if_the_writer_dies(net: Network, how: str) -> None:
+@pytest.mark.covers("R41")
+def test_the_reader_gets_an_error_if_the_writer_dies(net: Network, how: str) -> None:
     over = threading.Event()
 
     def write(tick: Tick[Any]) -> None:
@@ -154,7 +157,8 @@ def test_r41_the_reader_gets_an_error_if_the_writer_dies(net: Network, how: str)
     assert error.because == "writer" and failure(net)
 
 
-def test_r41_a_gap_or_silence_is_an_error_and_a_duplicate_is_ignored(net: Network) -> None:
+@pytest.mark.covers("R41")
+def test_a_gap_or_silence_is_an_error_and_a_duplicate_is_ignored(net: Network) -> None:
     def read(stream: ByteStream) -> bytes:
         stream.timeout = 0.05 if stream.id.startswith("03") else WAIT_S
         return b"".join(stream)
@@ -172,7 +176,8 @@ def test_r41_a_gap_or_silence_is_an_error_and_a_duplicate_is_ignored(net: Networ
 
 
 @pytest.mark.parametrize("room", [64, 2])
-def test_r41_interleaved_streams_do_not_block_each_other(
+@pytest.mark.covers("R41")
+def test_interleaved_streams_do_not_block_each_other(
     net: Network, room: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(receiver, "WAITING_BYTES_MAX", room << 20)
@@ -185,7 +190,8 @@ def test_r41_interleaved_streams_do_not_block_each_other(
     assert reader.next() == CHUNK * 100 if room == 64 else reader.next().because == "overflow"
 
 
-def test_r41_coroutines_functions_and_templates_share_streams(net: Network) -> None:
+@pytest.mark.covers("R41")
+def test_coroutines_functions_and_templates_share_streams(net: Network) -> None:
     class Upper(Actor):
         in_ = In(ByteStream)
         out = Out(ByteStream)
@@ -214,7 +220,8 @@ def test_r41_coroutines_functions_and_templates_share_streams(net: Network) -> N
     assert sorted(event.value for event in counts.blocking(0)) == sizes
 
 
-def test_r41_replacing_a_reader_loses_no_stream(net: Network) -> None:
+@pytest.mark.covers("R41")
+def test_replacing_a_reader_loses_no_stream(net: Network) -> None:
     readers = [pair(net, writing(CHUNK, CHUNK), Reader())]
     for _ in range(20):
         net.publish("write.go", 0)
@@ -224,7 +231,8 @@ def test_r41_replacing_a_reader_loses_no_stream(net: Network) -> None:
     assert [data for reader in readers for data in reader.results.queue] == [CHUNK * 2] * 21
 
 
-def test_r41_stopping_the_network_ends_both_sides(net: Network) -> None:
+@pytest.mark.covers("R41")
+def test_stopping_the_network_ends_both_sides(net: Network) -> None:
     reading = threading.Event()
 
     def read(stream: ByteStream) -> None:
@@ -239,6 +247,7 @@ def test_r41_stopping_the_network_ends_both_sides(net: Network) -> None:
 
 
 @pytest.mark.parametrize("run", ["inline", "process"])
-def test_r40_streams_need_a_thread_or_a_loop(net: Network, run: Any) -> None:
+@pytest.mark.covers("R40")
+def test_streams_need_a_thread_or_a_loop(net: Network, run: Any) -> None:
     with pytest.raises(WiringError, match="byte streams"):
         net.add("read", Reader, run=run)

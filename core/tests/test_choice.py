@@ -37,7 +37,8 @@ def values(events: list[Event[float]]) -> list[float]:
     return [event.value for event in events]
 
 
-def test_m20_start_with_gives_its_values_when_installed_and_before_the_first() -> None:
+@pytest.mark.covers("M20")
+def test_start_with_gives_its_values_when_installed_and_before_the_first() -> None:
     clock = ManualClock(5_000)
     graph = Graph(clock=clock, seed=1)
     graph.publish(IN, 9.0)
@@ -49,7 +50,8 @@ def test_m20_start_with_gives_its_values_when_installed_and_before_the_first() -
     assert values(found) == [1.0, 2.0, 9.0, 3.0]
 
 
-def test_m20_start_with_does_not_begin_again_after_a_restart(tmp_path: Path) -> None:
+@pytest.mark.covers("M20")
+def test_start_with_does_not_begin_again_after_a_restart(tmp_path: Path) -> None:
     seen: list[float] = []
 
     def begin(store: Keyspace) -> Graph:
@@ -70,7 +72,8 @@ def test_m20_start_with_does_not_begin_again_after_a_restart(tmp_path: Path) -> 
     assert seen == [10.0, 2.0, 3.0]
 
 
-def test_m20_start_with_gives_its_values_to_whoever_looks_or_waits() -> None:
+@pytest.mark.covers("M20")
+def test_start_with_gives_its_values_to_whoever_looks_or_waits() -> None:
     graph = Graph()
     graph.pipe(IN).start_with(1.0).into(OUT)
     latest = graph.latest(OUT)
@@ -88,7 +91,8 @@ def test_m20_start_with_gives_its_values_to_whoever_looks_or_waits() -> None:
     assert seen.get(timeout=60) == 4.0
 
 
-def test_m20_start_with_comes_before_the_next_event_of_any_route() -> None:
+@pytest.mark.covers("M20")
+def test_start_with_comes_before_the_next_event_of_any_route() -> None:
     graph = Graph(clock=ManualClock(5))
     graph.pipe(IN).start_with(1.0).into(OUT)
     seen: list[tuple[float, float]] = []
@@ -98,14 +102,16 @@ def test_m20_start_with_comes_before_the_next_event_of_any_route() -> None:
 
 
 @pytest.mark.parametrize("bad", [(), ({"x": 1},), (float("nan"),), (1 << 70,), (0.0,) * 1025])
-def test_m20_what_cannot_stand_at_the_start_is_refused(bad: tuple[object, ...]) -> None:
+@pytest.mark.covers("M20")
+def test_what_cannot_stand_at_the_start_is_refused(bad: tuple[object, ...]) -> None:
     graph = Graph()
     with pytest.raises(WiringError):
         graph.pipe(IN).start_with(*bad).into(OUT)  # type: ignore[arg-type]
     assert graph.operators() == []
 
 
-def test_m20_take_lets_the_first_values_pass_and_no_more() -> None:
+@pytest.mark.covers("M20")
+def test_take_lets_the_first_values_pass_and_no_more() -> None:
     graph = Graph()
     found = gathered(graph)
     operator = graph.pipe(IN).take(3).into(OUT)
@@ -123,7 +129,8 @@ def test_m20_take_lets_the_first_values_pass_and_no_more() -> None:
         graph.pipe(IN).take(-1)
 
 
-def test_m20_take_until_ends_with_the_first_event_of_the_other_route() -> None:
+@pytest.mark.covers("M20")
+def test_take_until_ends_with_the_first_event_of_the_other_route() -> None:
     graph = Graph()
     found = gathered(graph)
     graph.publish(END, "from before")
@@ -134,7 +141,8 @@ def test_m20_take_until_ends_with_the_first_event_of_the_other_route() -> None:
     assert values(found) == [1.0]
 
 
-def test_m20_switch_gives_the_values_of_the_route_that_was_chosen_last() -> None:
+@pytest.mark.covers("M20")
+def test_switch_gives_the_values_of_the_route_that_was_chosen_last() -> None:
     graph = Graph()
     found = gathered(graph)
     operator = graph.pipe(MODE).switch({"near": NEAR, "far": FAR}).into(OUT)
@@ -155,7 +163,8 @@ def test_m20_switch_gives_the_values_of_the_route_that_was_chosen_last() -> None
     assert {entry.port for entry in operator.describe().inputs} == {"in", "case 1", "case 2"}
 
 
-def test_m20_switch_can_begin_with_what_the_chosen_route_holds() -> None:
+@pytest.mark.covers("M20")
+def test_switch_can_begin_with_what_the_chosen_route_holds() -> None:
     graph = Graph()
     found = gathered(graph)
     graph.publish(NEAR, 1.0)
@@ -173,7 +182,8 @@ def test_m20_switch_can_begin_with_what_the_chosen_route_holds() -> None:
     assert values(again) == [60.0]
 
 
-def test_m20_a_switch_of_no_or_too_many_cases_is_refused() -> None:
+@pytest.mark.covers("M20")
+def test_a_switch_of_no_or_too_many_cases_is_refused() -> None:
     graph = Graph()
     with pytest.raises(WiringError, match="cannot have 0 cases"):
         graph.pipe(MODE).switch({})
@@ -182,7 +192,8 @@ def test_m20_a_switch_of_no_or_too_many_cases_is_refused() -> None:
         graph.pipe(MODE).switch(many)
 
 
-def test_m20_do_action_acts_and_lets_the_value_pass_or_fails_alone() -> None:
+@pytest.mark.covers("M20")
+def test_do_action_acts_and_lets_the_value_pass_or_fails_alone() -> None:
     graph = Graph()
     found = gathered(graph)
     done: list[float] = []

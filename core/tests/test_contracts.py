@@ -53,13 +53,15 @@ def at(schema: Schema[Any]) -> Route[Any]:
     return route("o", "f", "thermo", schema=schema)
 
 
-def test_m7_an_upcaster_does_not_change_the_identity() -> None:
+@pytest.mark.covers("M7")
+def test_an_upcaster_does_not_change_the_identity() -> None:
     assert V2.id == Schema.of(Reading, name="thermo", version=2).id
     assert set(V3.upcasters) == {V1.id, V2.id}
     assert not Schema.of(Located, name="thermo", version=3).upcasters
 
 
-def test_m6_an_older_producer_reaches_a_newer_reader_in_its_own_graph() -> None:
+@pytest.mark.covers("M6")
+def test_an_older_producer_reaches_a_newer_reader_in_its_own_graph() -> None:
     graph = Graph()
     seen: list[Event[Reading]] = []
     graph.observe(at(V2), seen.append)
@@ -82,7 +84,8 @@ def test_versions_are_chained() -> None:
     assert seen == [Located(100.0, "?"), Located(20.0, "?", "c")]
 
 
-def test_m11_a_newer_reader_takes_over_what_is_retained() -> None:
+@pytest.mark.covers("M11")
+def test_a_newer_reader_takes_over_what_is_retained() -> None:
     graph = Graph()
     for degrees in (32.0, 212.0):
         graph.publish(at(V1), Fahrenheit(degrees))
@@ -96,7 +99,8 @@ def test_m11_a_newer_reader_takes_over_what_is_retained() -> None:
     assert replayed == [Reading(100.0), Reading(0.0)]
 
 
-def test_m2_a_reader_never_receives_another_schemas_bytes() -> None:
+@pytest.mark.covers("M2")
+def test_a_reader_never_receives_another_schemas_bytes() -> None:
     old = at(V1)
     new = at(V2)
     graph = Graph()
@@ -162,7 +166,8 @@ def test_a_take_over_that_cannot_map_what_is_retained_changes_nothing() -> None:
     assert latest.value == Fahrenheit(1.0)
 
 
-def test_hs5_an_upgrade_that_only_adds_needs_no_mapper() -> None:
+@pytest.mark.covers("HS5")
+def test_an_upgrade_that_only_adds_needs_no_mapper() -> None:
     schema = Schema.of(ReadingMore, version=3).accepts(Schema.of(Reading, version=2))
     graph = Graph()
     graph.flow.declare(at(schema))
@@ -218,16 +223,16 @@ class InnerChanged:
         (float, Reading, "only JSON"),
     ],
 )
-def test_hs5_an_upgrade_that_loses_something_is_refused_when_registered(
-    new: Any, old: Any, word: str
-) -> None:
+@pytest.mark.covers("HS5")
+def test_an_upgrade_that_loses_something_is_refused_when_registered(new: Any, old: Any, word: str) -> None:
     with pytest.raises(SchemaMismatch, match=word) as caught:
         Schema.of(new, version=2).accepts(old)
     assert caught.value.reason == "compat"
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_hs5_any_removed_or_changed_field_is_found(seed: int) -> None:
+@pytest.mark.covers("HS5")
+def test_any_removed_or_changed_field_is_found(seed: int) -> None:
     names = [f"f{i}" for i in range(2 + seed % 5)]
     kinds: list[type] = [int, str, float, bool]
     fields = [(name, kinds[(seed + i) % 4]) for i, name in enumerate(names)]

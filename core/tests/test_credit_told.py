@@ -17,7 +17,8 @@ MARKS = route("loop", "test", "marks", schema=Schema.int())
 SUMS = route("loop", "test", "sums", schema=Schema.float())
 
 
-def test_m34_the_query_tells_the_credit_of_the_moment() -> None:
+@pytest.mark.covers("M34")
+def test_the_query_tells_the_credit_of_the_moment() -> None:
     graph = Graph()
     stream = graph.stream(A, capacity=4, overflow="block")
     graph.stream(OTHER, capacity=2)
@@ -45,7 +46,7 @@ def test_m34_the_query_tells_the_credit_of_the_moment() -> None:
     assert {row.route for row in everything} == {A.text, OTHER.text}  # type: ignore[union-attr]
 
 
-def test_s6_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> None:
+def test_the_slots_of_a_window_are_credit_that_the_watermark_gives_back() -> None:
     graph = Graph()
     graph.window(
         A, width=10, watermark=MARKS, items_max=4, aggregate=sum_(), event_time=lambda item: item
@@ -78,7 +79,7 @@ def looped(first: str, second: str) -> Graph:
     return graph
 
 
-def test_s7_a_loop_in_which_every_queue_holds_its_producers_up_is_told() -> None:
+def test_a_loop_in_which_every_queue_holds_its_producers_up_is_told() -> None:
     (problem,) = wiring_problems(looped("block", "reject"))
     assert "makes its producers wait" in problem.detail
     assert all(text in problem.detail for text in (A.text, B.text, "one", "two"))
@@ -87,12 +88,12 @@ def test_s7_a_loop_in_which_every_queue_holds_its_producers_up_is_told() -> None
 
 
 @pytest.mark.parametrize("lossy", ["drop_oldest", "drop_newest", "latest"])
-def test_s7_one_queue_that_loses_lets_the_others_move(lossy: str) -> None:
+def test_one_queue_that_loses_lets_the_others_move(lossy: str) -> None:
     assert wiring_problems(looped("block", lossy)) == []
     assert wiring_problems(looped(lossy, "block")) == []
 
 
-def test_s7_operators_and_queued_connections_are_part_of_the_loop() -> None:
+def test_operators_and_queued_connections_are_part_of_the_loop() -> None:
     graph = Graph()
     graph.pipe(A).map(lambda item: item + 1).into(B)
     graph.connect(B, A, flow=FlowPolicy(async_boundary="queued", overflow="block"))

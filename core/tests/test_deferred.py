@@ -43,7 +43,7 @@ def _publish(
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
 @settings(max_examples=25, deadline=None)
 @given(steps=STEPS, history=st.sampled_from([10_000, 2]))
-def test_s3_nobody_can_tell_whether_an_event_waited(
+def test_nobody_can_tell_whether_an_event_waited(
     plan: Plan, steps: list[tuple[bool, float, int, bool]], history: int
 ) -> None:
     found = []
@@ -57,7 +57,7 @@ def test_s3_nobody_can_tell_whether_an_event_waited(
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
-def test_s3_more_than_may_wait_are_worked_on_in_order(plan: Plan) -> None:
+def test_more_than_may_wait_are_worked_on_in_order(plan: Plan) -> None:
     steps = [(True, float(i % 11), 3, False) for i in range(3 * WAITING_MAX + 7)]
     found = []
     for always in (True, False):
@@ -67,7 +67,7 @@ def test_s3_more_than_may_wait_are_worked_on_in_order(plan: Plan) -> None:
     assert found[1] == found[0]
 
 
-def test_s4_an_observer_sees_what_is_published_from_then_on_and_the_latest_before() -> None:
+def test_an_observer_sees_what_is_published_from_then_on_and_the_latest_before() -> None:
     graph = Graph()
     graph.pipe(IN).map(value + 1).into(OUT)
     for number in range(20):
@@ -97,7 +97,7 @@ def test_every_way_to_look_shows_what_waited() -> None:
         assert look(graph) == 9.0, name
 
 
-def test_s4_failures_of_what_waited_are_there_when_somebody_asks() -> None:
+def test_failures_of_what_waited_are_there_when_somebody_asks() -> None:
     graph = Graph()
     graph.pipe(IN).map(1 / value).into(OUT)
     for number in (1.0, 0.0, 2.0, 0.0):
@@ -113,7 +113,7 @@ def test_s4_failures_of_what_waited_are_there_when_somebody_asks() -> None:
         assert len(told) == known
 
 
-def test_s2_numbers_go_on_over_routes_and_threads() -> None:
+def test_numbers_go_on_over_routes_and_threads() -> None:
     graph = Graph()
     graph.pipe(IN).map(value + 1).into(OUT)
     graph.pipe(OTHER).map(mean(3)).into(MID)
@@ -149,7 +149,7 @@ def test_s2_numbers_go_on_over_routes_and_threads() -> None:
     assert [edge.counters.pending for edge in graph.flow.edges()] == [0] * len(graph.flow.edges())
 
 
-def test_s3_a_function_is_called_with_each_event_at_once_and_finds_it_in_its_turn() -> None:
+def test_a_function_is_called_with_each_event_at_once_and_finds_it_in_its_turn() -> None:
     graph = Graph()
     seen: list[tuple[float, int, int]] = []
 
@@ -177,7 +177,7 @@ def test_s3_a_function_is_called_with_each_event_at_once_and_finds_it_in_its_tur
     assert [event.value for event in graph.replay(OUT).events] == [1, 2, 3, 4, 5, 1, 2, 3]
 
 
-def test_s3_what_a_function_publishes_comes_behind_its_event() -> None:
+def test_what_a_function_publishes_comes_behind_its_event() -> None:
     graph = Graph()
 
     def answer(x: float) -> float:
@@ -194,7 +194,7 @@ def test_s3_what_a_function_publishes_comes_behind_its_event() -> None:
     assert [event.parents[0] for event in graph.replay(OUT).events if event.value < 100] == order
 
 
-def test_s4_a_function_that_raises_fails_at_once_and_costs_its_event_alone() -> None:
+def test_a_function_that_raises_fails_at_once_and_costs_its_event_alone() -> None:
     graph = Graph()
 
     def doubtful(x: float) -> float:
@@ -216,7 +216,7 @@ def test_s4_a_function_that_raises_fails_at_once_and_costs_its_event_alone() -> 
     assert [edge.counters.delivered for edge in graph.flow.edges()] == [7]
 
 
-def test_s3_another_thread_that_publishes_while_a_function_runs_waits_for_its_turn() -> None:
+def test_another_thread_that_publishes_while_a_function_runs_waits_for_its_turn() -> None:
     graph = Graph()
     inside = threading.Event()
     go_on = threading.Event()
@@ -246,7 +246,7 @@ def test_s3_another_thread_that_publishes_while_a_function_runs_waits_for_its_tu
     assert graph.flow.published(OTHER) == 1
 
 
-def test_s4_an_observer_is_called_with_each_event_at_once_and_finds_it_in_its_turn() -> None:
+def test_an_observer_is_called_with_each_event_at_once_and_finds_it_in_its_turn() -> None:
     graph = Graph()
     seen: list[tuple[float, int, int]] = []
 
@@ -273,7 +273,7 @@ def test_s4_an_observer_is_called_with_each_event_at_once_and_finds_it_in_its_tu
     assert len(seen) == 23
 
 
-def test_s4_an_observer_that_raises_costs_itself_alone_and_ctrl_c_comes_out() -> None:
+def test_an_observer_that_raises_costs_itself_alone_and_ctrl_c_comes_out() -> None:
     graph = Graph()
     seen: list[float] = []
 

@@ -72,7 +72,8 @@ def test_the_same_inputs_give_the_same_transcript_and_a_log_run_again_the_same_e
         ({}, {"bounded": True}, "repartition", 2),
     ],
 )
-def test_m59_a_plan_is_chosen_executed_and_measured(left: Any, right: Any, kind: str, routes: int) -> None:
+@pytest.mark.covers("M59")
+def test_a_plan_is_chosen_executed_and_measured(left: Any, right: Any, kind: str, routes: int) -> None:
     graph = Graph()
     key = field("who")
     plan = graph.shapes.plan_join(
@@ -125,12 +126,14 @@ def test_m59_a_plan_is_chosen_executed_and_measured(left: Any, right: Any, kind:
         ({"rekey": False}, {"bounded": True}, "keys of the sides differ"),
     ],
 )
-def test_m59_joins_that_cannot_be_right_are_refused(left: Any, right: Any, why: str) -> None:
+@pytest.mark.covers("M59")
+def test_joins_that_cannot_be_right_are_refused(left: Any, right: Any, why: str) -> None:
     with pytest.raises(WiringError, match=why):
         Graph().shapes.plan_join("pairs", JoinInput(ROWS, **left), JoinInput(STATE, **right))
 
 
-def test_m18_a_queued_observer_takes_events_in_batches_and_ends_when_closed() -> None:
+@pytest.mark.covers("M18")
+def test_a_queued_observer_takes_events_in_batches_and_ends_when_closed() -> None:
     graph = Graph()
     found: list[int] = []
     done = threading.Event()

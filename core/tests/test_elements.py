@@ -35,7 +35,8 @@ def values(seen: list[Event[Any]]) -> list[Any]:
 # M30 capacitor
 
 
-def test_m30_without_demand_or_immediate_it_is_refused() -> None:
+@pytest.mark.covers("M30")
+def test_without_demand_or_immediate_it_is_refused() -> None:
     graph = Graph()
     with pytest.raises(WiringError, match="never emit"):
         graph.capacitor(SOURCE, SINK)
@@ -51,7 +52,8 @@ def test_m30_without_demand_or_immediate_it_is_refused() -> None:
     assert graph.operators() == []
 
 
-def test_m30_early_demand_is_remembered_up_to_the_capacity() -> None:
+@pytest.mark.covers("M30")
+def test_early_demand_is_remembered_up_to_the_capacity() -> None:
     graph = Graph()
     seen = collect(graph)
     graph.capacitor(SOURCE, SINK, capacity=2, demand=DEMAND)
@@ -71,7 +73,8 @@ def test_m30_early_demand_is_remembered_up_to_the_capacity() -> None:
         ("reject", [1, 2], "overflow_newest", "DELIVERY_DROPPED"),
     ],
 )
-def test_m30_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next(
+@pytest.mark.covers("M30")
+def test_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next(
     overflow: str, passed: list[int], reason: str, taint: str
 ) -> None:
     graph = Graph()
@@ -91,7 +94,8 @@ def test_m30_each_overflow_rule_loses_what_it_says_counts_it_and_taints_the_next
     assert operator.describe().dropped == {reason: 2}
 
 
-def test_m30_it_is_seen_keeps_epoch_and_parent_tells_upstream_and_can_be_removed() -> None:
+@pytest.mark.covers("M30")
+def test_it_is_seen_keeps_epoch_and_parent_tells_upstream_and_can_be_removed() -> None:
     graph = Graph()
     seen = collect(graph)
     room = collect(graph, ROOM)
@@ -110,7 +114,8 @@ def test_m30_it_is_seen_keeps_epoch_and_parent_tells_upstream_and_can_be_removed
     assert graph.operators() == []
 
 
-def test_m30_a_latest_value_counts_as_input_at_install() -> None:
+@pytest.mark.covers("M30")
+def test_a_latest_value_counts_as_input_at_install() -> None:
     graph = Graph()
     seen = collect(graph)
     graph.publish(SOURCE, 5)
@@ -119,7 +124,8 @@ def test_m30_a_latest_value_counts_as_input_at_install() -> None:
     assert values(seen) == [5]
 
 
-def test_m30_what_it_holds_survives_a_checkpoint() -> None:
+@pytest.mark.covers("M30")
+def test_what_it_holds_survives_a_checkpoint() -> None:
     graph = Graph()
     operator = graph.capacitor(SOURCE, SINK, capacity=4, demand=DEMAND)
     graph.publish_many(SOURCE, [1, 2])
@@ -134,7 +140,8 @@ def test_m30_what_it_holds_survives_a_checkpoint() -> None:
 
 @given(st.lists(st.one_of(st.integers(0, 99), st.none()), max_size=40), st.integers(1, 4))
 @settings(max_examples=60, deadline=None)
-def test_m30_it_does_what_a_list_and_a_number_do(steps: list[int | None], capacity: int) -> None:
+@pytest.mark.covers("M30")
+def test_it_does_what_a_list_and_a_number_do(steps: list[int | None], capacity: int) -> None:
     graph = Graph()
     seen = collect(graph)
     operator = graph.capacitor(SOURCE, SINK, capacity=capacity, demand=DEMAND, overflow="drop_oldest")
@@ -164,7 +171,8 @@ def test_m30_it_does_what_a_list_and_a_number_do(steps: list[int | None], capaci
 # M31 resistor
 
 
-def test_m31_a_pulse_emits_the_last_admitted_value_once() -> None:
+@pytest.mark.covers("M31")
+def test_a_pulse_emits_the_last_admitted_value_once() -> None:
     graph = Graph()
     seen = collect(graph)
     operator = graph.resistor(SOURCE, SINK, gate=lambda value: value < 10, release=DEMAND)
@@ -181,7 +189,8 @@ def test_m31_a_pulse_emits_the_last_admitted_value_once() -> None:
     assert operator.describe().label == "resistor"
 
 
-def test_m31_hold_repeats_and_says_so() -> None:
+@pytest.mark.covers("M31")
+def test_hold_repeats_and_says_so() -> None:
     graph = Graph()
     seen = collect(graph)
     graph.resistor(SOURCE, SINK, release=DEMAND, repeat="hold")
@@ -194,7 +203,8 @@ def test_m31_hold_repeats_and_says_so() -> None:
     assert [event.taints for event in seen] == [[], ["DELIVERY_DUPLICATED"], []]
 
 
-def test_m31_a_raising_gate_discards_is_counted_and_does_not_reach_the_publisher() -> None:
+@pytest.mark.covers("M31")
+def test_a_raising_gate_discards_is_counted_and_does_not_reach_the_publisher() -> None:
     graph = Graph()
     seen = collect(graph)
     operator = graph.resistor(SOURCE, SINK, gate=lambda value: 1 // value > 0)
@@ -204,7 +214,8 @@ def test_m31_a_raising_gate_discards_is_counted_and_does_not_reach_the_publisher
     assert operator.describe().failed == 1
 
 
-def test_m31_a_gate_may_be_a_route() -> None:
+@pytest.mark.covers("M31")
+def test_a_gate_may_be_a_route() -> None:
     graph = Graph()
     seen = collect(graph)
     graph.publish(DEMAND, False)
@@ -221,7 +232,8 @@ def test_m31_a_gate_may_be_a_route() -> None:
 # M32 watchdog
 
 
-def test_m32_a_clock_that_starts_late_does_not_fire_at_once() -> None:
+@pytest.mark.covers("M32")
+def test_a_clock_that_starts_late_does_not_fire_at_once() -> None:
     graph = Graph()
     seen = collect(graph, ALARM)
     graph.watchdog(SOURCE, ALARM, after=3, clock=TICK, progress="value")
@@ -234,7 +246,8 @@ def test_m32_a_clock_that_starts_late_does_not_fire_at_once() -> None:
     assert (seen[0].epoch, seen[0].parents) == (103, [last.id])
 
 
-def test_m32_beats_reset_it_whatever_their_own_numbers_are() -> None:
+@pytest.mark.covers("M32")
+def test_beats_reset_it_whatever_their_own_numbers_are() -> None:
     graph = Graph()
     seen = collect(graph, ALARM)
     graph.watchdog(SOURCE, ALARM, after=2, clock=TICK, progress="value")
@@ -252,7 +265,8 @@ def test_m32_beats_reset_it_whatever_their_own_numbers_are() -> None:
     assert len(seen) == 2
 
 
-def test_m32_without_a_clock_route_the_graphs_clock_counts() -> None:
+@pytest.mark.covers("M32")
+def test_without_a_clock_route_the_graphs_clock_counts() -> None:
     clock = ManualClock(10**18)
     graph = Graph(clock=clock)
     seen = collect(graph, ALARM)
@@ -270,7 +284,8 @@ def test_m32_without_a_clock_route_the_graphs_clock_counts() -> None:
     assert values(seen) == [b"silent"]
 
 
-def test_m32_a_beat_that_never_came_is_missed_too() -> None:
+@pytest.mark.covers("M32")
+def test_a_beat_that_never_came_is_missed_too() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     seen = collect(graph, ALARM)
@@ -281,7 +296,8 @@ def test_m32_a_beat_that_never_came_is_missed_too() -> None:
     assert seen[0].parents == []
 
 
-def test_m32_setting_the_wall_clock_moves_no_deadline() -> None:
+@pytest.mark.covers("M32")
+def test_setting_the_wall_clock_moves_no_deadline() -> None:
     clock = ManualClock(10**18)
     graph = Graph(clock=clock)
     seen = collect(graph, ALARM)
@@ -301,7 +317,8 @@ def test_m32_setting_the_wall_clock_moves_no_deadline() -> None:
 
 
 @pytest.mark.parametrize("clock", [None, SystemClock()])
-def test_m32_the_systems_clock_wakes_it_without_anybody_polling(clock: SystemClock | None) -> None:
+@pytest.mark.covers("M32")
+def test_the_systems_clock_wakes_it_without_anybody_polling(clock: SystemClock | None) -> None:
     graph = Graph(clock=clock)
     fired = threading.Event()
     graph.observe(ALARM, lambda event: fired.set())
@@ -321,7 +338,8 @@ def test_m32_the_systems_clock_wakes_it_without_anybody_polling(clock: SystemClo
 # M41 coalesce, M42 rate matching
 
 
-def test_m41_only_the_newest_of_a_window_passes_and_the_rest_is_counted() -> None:
+@pytest.mark.covers("M41")
+def test_only_the_newest_of_a_window_passes_and_the_rest_is_counted() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     seen = collect(graph)
@@ -339,7 +357,8 @@ def test_m41_only_the_newest_of_a_window_passes_and_the_rest_is_counted() -> Non
     assert operator.counters.unexplained == 0
 
 
-def test_m42_the_reader_sets_the_pace() -> None:
+@pytest.mark.covers("M42")
+def test_the_reader_sets_the_pace() -> None:
     graph = Graph()
     seen = collect(graph)
     sensor = RateMatchedSensor(SOURCE, SINK, DEMAND)

@@ -293,7 +293,8 @@ def dumb(aggregate: Aggregate, items: list[float]) -> float | int:
     st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=60),
     st.sampled_from(["mean", "sum", "min", "max", "count", "std", "quantile"]),
 )
-def test_m21_rolling_aggregates_agree_with_adding_up_anew(size: int, items: list[float], what: str) -> None:
+@pytest.mark.covers("M21")
+def test_rolling_aggregates_agree_with_adding_up_anew(size: int, items: list[float], what: str) -> None:
     made = {
         "mean": mean(size),
         "sum": sum_(size),

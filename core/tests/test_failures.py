@@ -16,7 +16,7 @@ def broken(event: Event[float]) -> None:
     raise ValueError(f"no {event.value}")
 
 
-def test_s4_failures_of_observers_and_operators_are_told_on_the_debug_plane() -> None:
+def test_failures_of_observers_and_operators_are_told_on_the_debug_plane() -> None:
     graph = Graph(name="line-4")
     told: list[Failure] = []
     r = graph.flow.failures_route()
@@ -32,7 +32,7 @@ def test_s4_failures_of_observers_and_operators_are_told_on_the_debug_plane() ->
     assert graph.failures()[0] == 2
 
 
-def test_s4_a_queued_observer_that_fails_is_told_with_its_name_and_route() -> None:
+def test_a_queued_observer_that_fails_is_told_with_its_name_and_route() -> None:
     graph = Graph()
     there = threading.Event()
     told: list[Failure] = []
@@ -49,7 +49,7 @@ def test_s4_a_queued_observer_that_fails_is_told_with_its_name_and_route() -> No
     assert "ValueError: no 1.0" in told[0].error
 
 
-def test_s4_a_reader_of_failures_that_fails_is_counted_and_not_told_for_ever() -> None:
+def test_a_reader_of_failures_that_fails_is_counted_and_not_told_for_ever() -> None:
     graph = Graph()
     r = graph.flow.failures_route()
 
@@ -63,7 +63,7 @@ def test_s4_a_reader_of_failures_that_fails_is_counted_and_not_told_for_ever() -
     assert graph.failures()[0] == 2
 
 
-def test_s4_whoever_does_not_ask_pays_nothing() -> None:
+def test_whoever_does_not_ask_pays_nothing() -> None:
     graph = Graph()
     graph.observe(IN, broken)
     graph.publish(IN, 1.0)

@@ -181,7 +181,8 @@ def test_connect_is_transitive_and_refuses_other_schemas() -> None:
 
 
 @pytest.mark.parametrize("length", [1, 2, 3, 100])
-def test_hs10_a_cycle_is_refused_with_its_place_and_nothing_is_wired(length: int) -> None:
+@pytest.mark.covers("HS10")
+def test_a_cycle_is_refused_with_its_place_and_nothing_is_wired(length: int) -> None:
     graph = Graph()
     routes = [route("kiln-7", "thermal", f"r{n}", schema=Schema.float()) for n in range(length)]
     for source, sink in itertools.pairwise(routes):

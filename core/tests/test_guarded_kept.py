@@ -17,7 +17,8 @@ DEAD = route("plant", "heat", "dead", schema=Schema.int())
 MARKS = route("plant", "heat", "marks", schema=Schema.int())
 
 
-def test_m75_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
+@pytest.mark.covers("M75")
+def test_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         graph = Graph(name="plant")
         assert graph.writes.keep(store) == 0
@@ -52,7 +53,8 @@ def test_m75_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
         assert last.writes.keep(store, TARGET) == 1
 
 
-def test_m75_what_a_crash_left_on_its_way_is_sent_again_and_says_so(tmp_path: Path) -> None:
+@pytest.mark.covers("M75")
+def test_what_a_crash_left_on_its_way_is_sent_again_and_says_so(tmp_path: Path) -> None:
     code = textwrap.dedent(
         """
         import os, sys
@@ -79,7 +81,8 @@ def test_m75_what_a_crash_left_on_its_way_is_sent_again_and_says_so(tmp_path: Pa
         assert Graph(name="plant").writes.keep(store, TARGET) == 0
 
 
-def test_m75_what_cannot_be_taken_up_is_told_and_stays_in_the_store(tmp_path: Path) -> None:
+@pytest.mark.covers("M75")
+def test_what_cannot_be_taken_up_is_told_and_stays_in_the_store(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         graph = Graph(name="plant")
         graph.writes.keep(store)

@@ -119,7 +119,8 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
 
 @pytest.mark.parametrize("seed", VARIANTS)
 @pytest.mark.parametrize(("schema", "data"), samples(), ids=lambda item: getattr(item, "name", ""))
-def test_hs1_damaged_bytes_are_refused_or_are_a_value(schema: Schema[Any], data: bytes, seed: int) -> None:
+@pytest.mark.covers("HS1")
+def test_damaged_bytes_are_refused_or_are_a_value(schema: Schema[Any], data: bytes, seed: int) -> None:
     bad = damaged(data, random.Random(seed))
     try:
         value = schema.decode(bad)
@@ -133,7 +134,8 @@ def test_hs1_damaged_bytes_are_refused_or_are_a_value(schema: Schema[Any], data:
 
 
 @pytest.mark.parametrize("kind", ["other kind", "other version", "other unit", "other fields"])
-def test_hs1_a_route_of_another_schema_is_refused_by_name(kind: str) -> None:
+@pytest.mark.covers("HS1")
+def test_a_route_of_another_schema_is_refused_by_name(kind: str) -> None:
     others: dict[str, Schema[Any]] = {
         "other kind": Schema.int(),
         "other version": Schema.of(float, version=2),
@@ -190,11 +192,13 @@ BAD_JSON: dict[str, bytes] = {
 
 
 @pytest.mark.parametrize("name", BAD_JSON)
-def test_hs2_json_that_readers_differ_about_is_refused(name: str) -> None:
+@pytest.mark.covers("HS2")
+def test_json_that_readers_differ_about_is_refused(name: str) -> None:
     refused(READING, BAD_JSON[name])
 
 
-def test_hs2_depth_is_refused_where_it_is_published() -> None:
+@pytest.mark.covers("HS2")
+def test_depth_is_refused_where_it_is_published() -> None:
     deep = Node()
     for _ in range(2000):
         deep = Node(deep)
@@ -218,13 +222,15 @@ NUMBERS = (math.nan, math.inf, -math.inf)
         (Schema.json(dict[str, Any], name="any"), lambda x: {"a": [x]}),
     ],
 )
-def test_hs2_a_nan_never_becomes_a_null(schema: Schema[Any], make: Any, number: float) -> None:
+@pytest.mark.covers("HS2")
+def test_a_nan_never_becomes_a_null(schema: Schema[Any], make: Any, number: float) -> None:
     with pytest.raises(EncodeError):
         schema.encode(make(number))
 
 
 @pytest.mark.parametrize("number", NUMBERS)
-def test_hs2_binary_families_carry_nan_and_infinities(number: float) -> None:
+@pytest.mark.covers("HS2")
+def test_binary_families_carry_nan_and_infinities(number: float) -> None:
     cases: list[tuple[Schema[Any], Any]] = [
         (Schema.float(), number),
         (Schema.numpy("f8", (1,)), np.array([number])),
@@ -243,7 +249,8 @@ def test_hs2_binary_families_carry_nan_and_infinities(number: float) -> None:
         lambda c: st.lists(c) | st.dictionaries(st.text(), c),
     )
 )
-def test_hs2_the_strict_reading_agrees_with_a_plain_one(value: Any) -> None:
+@pytest.mark.covers("HS2")
+def test_the_strict_reading_agrees_with_a_plain_one(value: Any) -> None:
     try:
         text = json.dumps(value, allow_nan=False).encode()
     except ValueError:
@@ -265,7 +272,8 @@ def integers(value: Any) -> Iterator[int]:
 
 @settings(max_examples=400, deadline=None)
 @given(st.text(alphabet='{}[]",:0123456789eE+-.\\utrfalsn \n\x00é'))
-def test_hs2_what_the_strict_reading_takes_every_reader_takes(text: str) -> None:
+@pytest.mark.covers("HS2")
+def test_what_the_strict_reading_takes_every_reader_takes(text: str) -> None:
     try:
         check_json(text.encode())
     except ValueError:
@@ -275,7 +283,8 @@ def test_hs2_what_the_strict_reading_takes_every_reader_takes(text: str) -> None
 
 
 @pytest.mark.parametrize("seed", VARIANTS)
-def test_hs3_integers_beyond_their_type_are_refused(seed: int) -> None:
+@pytest.mark.covers("HS3")
+def test_integers_beyond_their_type_are_refused(seed: int) -> None:
     rng = random.Random(seed)
     beyond = rng.choice((1, -1)) * (2 ** rng.randint(64, 4000) + rng.randrange(1000))
     graph = Graph()
@@ -293,7 +302,8 @@ def test_hs3_integers_beyond_their_type_are_refused(seed: int) -> None:
 
 
 @pytest.mark.parametrize("number", [-1, -(2**63), 2**64, 2**4000])
-def test_hs3_a_number_no_event_can_have_is_refused_and_uses_none(number: int) -> None:
+@pytest.mark.covers("HS3")
+def test_a_number_no_event_can_have_is_refused_and_uses_none(number: int) -> None:
     graph = Graph()
     r = route("o", "f", "s", schema=Schema.float())
     inlet = graph.links.inlet(r)
@@ -310,7 +320,8 @@ def test_hs3_a_number_no_event_can_have_is_refused_and_uses_none(number: int) ->
 
 
 @pytest.mark.parametrize("index", VARIANTS)
-def test_hs4_nothing_that_runs_code_is_decoded(index: int) -> None:
+@pytest.mark.covers("HS4")
+def test_nothing_that_runs_code_is_decoded(index: int) -> None:
     class Evil:
         def __reduce__(self) -> Any:
             return (pytest.fail, ("code ran",))
@@ -329,7 +340,8 @@ def test_hs4_nothing_that_runs_code_is_decoded(index: int) -> None:
             schema.decode(data)
 
 
-def test_hs4_there_is_no_codec_that_could() -> None:
+@pytest.mark.covers("HS4")
+def test_there_is_no_codec_that_could() -> None:
     for kind in ("pickle", "yaml", "marshal", "dill", "any", "object"):
         with pytest.raises(SchemaMismatch):
             Schema.from_descriptor({"kind": kind, "name": "x", "version": 1})
@@ -340,7 +352,8 @@ def test_hs4_there_is_no_codec_that_could() -> None:
 
 
 @pytest.mark.parametrize("seed", VARIANTS)
-def test_hs1_hostile_descriptors_are_refused_or_make_a_schema(seed: int) -> None:
+@pytest.mark.covers("HS1")
+def test_hostile_descriptors_are_refused_or_make_a_schema(seed: int) -> None:
     rng = random.Random(seed)
     good = [schema.descriptor() for schema, _ in samples()]
     junk: list[Any] = [
@@ -379,7 +392,8 @@ def test_hs1_hostile_descriptors_are_refused_or_make_a_schema(seed: int) -> None
         assert schema.descriptor() == bad or "shape" in bad or "unit" in bad
 
 
-def test_hs1_values_above_the_bound_are_refused_on_both_ends() -> None:
+@pytest.mark.covers("HS1")
+def test_values_above_the_bound_are_refused_on_both_ends() -> None:
     text = Schema.json(str, name="text")
     with pytest.raises(EncodeError, match="split it"):
         text.encode("x" * VALUE_BYTES_MAX)
@@ -398,11 +412,13 @@ def arrow_message(compression: str) -> bytes:
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
-def test_hs1_a_compressed_arrow_body_is_refused_before_it_inflates(compression: str) -> None:
+@pytest.mark.covers("HS1")
+def test_a_compressed_arrow_body_is_refused_before_it_inflates(compression: str) -> None:
     assert "compressed" in refused(BATCH, arrow_message(compression))
 
 
-def test_hs1_arrow_messages_of_other_kinds_are_refused() -> None:
+@pytest.mark.covers("HS1")
+def test_arrow_messages_of_other_kinds_are_refused() -> None:
     schema = pa.schema([("id", pa.int64())])
     assert "no record batch" in refused(BATCH, schema.serialize().to_pybytes())
     refused(BATCH, pa.record_batch({"id": [1]}).serialize().to_pybytes())
@@ -411,11 +427,13 @@ def test_hs1_arrow_messages_of_other_kinds_are_refused() -> None:
 @pytest.mark.parametrize(
     "data", [b"\x1a\x03abc", b"\xff" * 12, b"\x08" + b"\x80" * 12, b"\x0a\xff\xff\xff\xff\x0f"]
 )
-def test_hs1_protobuf_with_foreign_fields_is_refused(data: bytes) -> None:
+@pytest.mark.covers("HS1")
+def test_protobuf_with_foreign_fields_is_refused(data: bytes) -> None:
     refused(TIMESTAMP, data)
 
 
-def test_hs2_protobuf_depth_is_bounded() -> None:
+@pytest.mark.covers("HS2")
+def test_protobuf_depth_is_bounded() -> None:
     data = b""
     for _ in range(200):
         # ListValue { values: Value { list_value: ... } }
@@ -437,7 +455,8 @@ def _varint(value: int) -> bytes:
     "token", ["$JS", "$SYS", "$KV", "$O", "raft", "RAFT", "_MF", "_mf", "_INBOX", "_inbox"]
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_hs7_reserved_names_are_no_route(token: str, place: int) -> None:
+@pytest.mark.covers("HS7")
+def test_reserved_names_are_no_route(token: str, place: int) -> None:
     tokens = ["o", "f", "s"]
     tokens[place] = token
     with pytest.raises(WiringError, match="reserved"):
@@ -460,7 +479,8 @@ def test_hs7_reserved_names_are_no_route(token: str, place: int) -> None:
     ],
     ids=str,
 )
-def test_hs1_offsets_of_a_column_without_rows_are_refused_before_a_library_follows_them(
+@pytest.mark.covers("HS1")
+def test_offsets_of_a_column_without_rows_are_refused_before_a_library_follows_them(
     type_: pa.DataType, values: list[Any]
 ) -> None:
     """Flattening such a list ends the whole process; such a text is written as a body of negative length."""

@@ -29,7 +29,7 @@ def push(inlet: Inlet, batch: Any) -> Any:
     return inlet.push(batch.meta, batch.payload, producer=batch.producer, incarnation=batch.incarnation)
 
 
-def test_s6_a_batch_waits_for_the_credit_of_a_reader_that_holds_producers_up() -> None:
+def test_a_batch_waits_for_the_credit_of_a_reader_that_holds_producers_up() -> None:
     graph = Graph()
     stream = graph.stream(IN, capacity=4, overflow="block")
     inlet = graph.links.inlet(IN)
@@ -51,7 +51,7 @@ def test_s6_a_batch_waits_for_the_credit_of_a_reader_that_holds_producers_up() -
     assert (told.delivered, last) == (9, 9)
 
 
-def test_s6_without_credit_the_inlet_refuses_by_name_and_keeps_nothing_of_it() -> None:
+def test_without_credit_the_inlet_refuses_by_name_and_keeps_nothing_of_it() -> None:
     graph = Graph()
     stream = graph.stream(IN, capacity=1, overflow="reject")
     inlet = graph.links.inlet(IN)
@@ -75,7 +75,7 @@ def test_s6_without_credit_the_inlet_refuses_by_name_and_keeps_nothing_of_it() -
     assert inlet.expect(many[0].producer, many[0].incarnation, len(many)) == 1
 
 
-def test_s6_bytes_are_counted_and_duplicates_cost_nothing() -> None:
+def test_bytes_are_counted_and_duplicates_cost_nothing() -> None:
     graph = Graph()
     box = graph.mailbox("frames", MailboxDescriptor(capacity=8, max_bytes=100), schema=Schema.bytes())
     graph.connect(BYTES, box)
@@ -96,7 +96,7 @@ def test_s6_bytes_are_counted_and_duplicates_cost_nothing() -> None:
     assert (snapshot.counters.offered, snapshot.counters.unexplained, snapshot.depth) == (3, 0, 0)
 
 
-def test_s6_what_is_no_batch_is_refused_even_where_others_wait() -> None:
+def test_what_is_no_batch_is_refused_even_where_others_wait() -> None:
     graph = Graph()
     graph.stream(IN, capacity=1, overflow="block")
     inlet = graph.links.inlet(IN)
@@ -107,7 +107,7 @@ def test_s6_what_is_no_batch_is_refused_even_where_others_wait() -> None:
     assert inlet.held == 1
 
 
-def test_s6_direct_observers_see_remote_events_in_order_while_a_slow_reader_holds_them() -> None:
+def test_direct_observers_see_remote_events_in_order_while_a_slow_reader_holds_them() -> None:
     graph = Graph()
     seen: list[int] = []
 

@@ -16,7 +16,8 @@ LATE_LEFT = route("join", "test", "late-left", schema=Schema.int())
 LATE_RIGHT = route("join", "test", "late-right", schema=Schema.int())
 
 
-def test_m56_join_latest_gives_a_result_on_either_side_once_both_are_known() -> None:
+@pytest.mark.covers("M56")
+def test_join_latest_gives_a_result_on_either_side_once_both_are_known() -> None:
     graph = Graph()
     graph.publish(LEFT, 1)
     seen: list[Any] = []
@@ -30,7 +31,8 @@ def test_m56_join_latest_gives_a_result_on_either_side_once_both_are_known() -> 
     assert tuples == [(2, 10)]
 
 
-def test_m56_results_have_both_sides_as_parents_and_the_taints_of_both() -> None:
+@pytest.mark.covers("M56")
+def test_results_have_both_sides_as_parents_and_the_taints_of_both() -> None:
     graph = Graph()
     graph.join_latest(LEFT, RIGHT, combine=value[0] + value[1]).into(OUT)
     left = graph.publish(LEFT, 1, taints=[Taint.TIME_ESTIMATED])
@@ -73,7 +75,8 @@ def test_join_latest_by_key_and_of_three() -> None:
         graph.join_latest(LEFT).observe(print)
 
 
-def test_m57_lookup_join_gives_results_for_the_left_only_and_counts_what_it_drops() -> None:
+@pytest.mark.covers("M57")
+def test_lookup_join_gives_results_for_the_left_only_and_counts_what_it_drops() -> None:
     graph = Graph()
     installed = graph.lookup_join(LEFT, RIGHT, combine=lambda a, b: a + b).into(OUT)
     graph.publish(LEFT, 1)
@@ -88,7 +91,8 @@ def test_m57_lookup_join_gives_results_for_the_left_only_and_counts_what_it_drop
     assert (counters.dropped, counters.unexplained) == ({"expired": 1}, 0)
 
 
-def test_m57_a_left_value_waits_for_its_right_side_or_expires() -> None:
+@pytest.mark.covers("M57")
+def test_a_left_value_waits_for_its_right_side_or_expires() -> None:
     clock = ManualClock(0)
     graph = Graph(clock=clock, seed=1)
     seen: list[Any] = []
@@ -136,7 +140,8 @@ rows_strategy = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(rows_strategy, st.integers(0, 10))
-def test_m58_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within: int) -> None:
+@pytest.mark.covers("M58")
+def test_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within: int) -> None:
     graph = Graph()
     seen: list[Any] = []
     installed = graph.interval_join(LEFT, RIGHT, within, disorder=1000).observe(seen.append)
@@ -148,7 +153,8 @@ def test_m58_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], wi
 
 @settings(max_examples=100, deadline=None)
 @given(rows_strategy, st.integers(0, 10), st.integers(0, 10), st.integers(0, 10))
-def test_m58_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
+@pytest.mark.covers("M58")
+def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
     rows: list[Row], within: int, disorder: int, grace: int
 ) -> None:
     graph = Graph()
@@ -178,7 +184,8 @@ def test_m58_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
     assert installed.counters.dropped.get("late", 0) == len(late)
 
 
-def test_m58_state_is_forgotten_behind_the_watermark() -> None:
+@pytest.mark.covers("M58")
+def test_state_is_forgotten_behind_the_watermark() -> None:
     graph = Graph()
     installed = graph.interval_join(LEFT, RIGHT, 5).observe(print)
     for time in range(100, 200):
@@ -188,7 +195,8 @@ def test_m58_state_is_forgotten_behind_the_watermark() -> None:
     assert 2 <= gauges["left"] + gauges["right"] <= 24
 
 
-def test_m58_rows_without_a_key_are_refused_unless_a_cross_was_meant() -> None:
+@pytest.mark.covers("M58")
+def test_rows_without_a_key_are_refused_unless_a_cross_was_meant() -> None:
     graph = Graph()
     installed = graph.interval_join(LEFT, RIGHT, 5).observe(print)
     graph.publish(LEFT, 1, time=1)
@@ -220,7 +228,8 @@ def test_a_join_restored_from_a_checkpoint_knows_what_it_knew(kind: str) -> None
     assert seen == [(1, 5)]
 
 
-def test_m60_stateful_map_keeps_a_state_and_the_taints_that_went_into_it() -> None:
+@pytest.mark.covers("M60")
+def test_stateful_map_keeps_a_state_and_the_taints_that_went_into_it() -> None:
     graph = Graph()
     installed = (
         graph.pipe(LEFT).stateful_map(lambda state, item: (state + item, state * 100 + item), 0).into(OUT)
@@ -240,7 +249,8 @@ def test_m60_stateful_map_keeps_a_state_and_the_taints_that_went_into_it() -> No
     assert (last.value, last.taints) == (304, ["TIME_UNKNOWN"])
 
 
-def test_m61_materialize_copies_into_a_state_route_and_stops_when_closed() -> None:
+@pytest.mark.covers("M61")
+def test_materialize_copies_into_a_state_route_and_stops_when_closed() -> None:
     graph = Graph()
     state = route("join", "test", "state", plane="state", variant="state", schema=Schema.int())
     graph.publish(LEFT, 1)
@@ -255,7 +265,8 @@ def test_m61_materialize_copies_into_a_state_route_and_stops_when_closed() -> No
         graph.pipe(LEFT, replay_latest=True).materialize(OUT)
 
 
-def test_m61_nobody_else_writes_a_state_that_is_materialized() -> None:
+@pytest.mark.covers("M61")
+def test_nobody_else_writes_a_state_that_is_materialized() -> None:
     graph = Graph()
     state = route("join", "test", "state", plane="state", variant="state", schema=Schema.int())
     graph.publish(state, 7)
@@ -272,7 +283,8 @@ def test_m61_nobody_else_writes_a_state_that_is_materialized() -> None:
     assert graph.publish(state, 3).seq == 3
 
 
-def test_hs6_a_second_owner_of_a_route_is_refused() -> None:
+@pytest.mark.covers("HS6")
+def test_a_second_owner_of_a_route_is_refused() -> None:
     graph = Graph()
     state = route("join", "test", "state", plane="state", variant="state", schema=Schema.int())
     first = graph.pipe(LEFT, replay_latest=True).materialize(state)
@@ -286,7 +298,8 @@ def test_hs6_a_second_owner_of_a_route_is_refused() -> None:
     assert [event.value for event in graph.replay(state).events] == [1, 2]
 
 
-def test_m50_filter_replays_the_latest_and_keeps_envelope_and_lineage() -> None:
+@pytest.mark.covers("M50")
+def test_filter_replays_the_latest_and_keeps_envelope_and_lineage() -> None:
     graph = Graph()
     kept: list[Event[int]] = []
     first = graph.publish(LEFT, 7, key="k", epoch=3, taints=[Taint.TIME_ESTIMATED], labels=["plant"])

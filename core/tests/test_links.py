@@ -24,7 +24,8 @@ WIRE = Link("wire", "serial", LinkCapabilities(ordered=True))
 TUNNEL = Link("tunnel", "tls", LinkCapabilities.of(["ordered", "acknowledged", "durable", "sealed"]))
 
 
-def test_m114_a_link_says_which_contracts_it_keeps() -> None:
+@pytest.mark.covers("M114")
+def test_a_link_says_which_contracts_it_keeps() -> None:
     assert WIRE.contracts() == ("at_most_once",)
     assert TUNNEL.contracts() == ("at_most_once", "at_least_once")
     assert TUNNEL.lacks("effectively_once") == ["deduplicated"]
@@ -38,7 +39,8 @@ def test_m114_a_link_says_which_contracts_it_keeps() -> None:
         LinkCapabilities.of(["fast"])
 
 
-def test_m114_what_a_link_carried_is_marked_with_what_it_cannot_keep() -> None:
+@pytest.mark.covers("M114")
+def test_what_a_link_carried_is_marked_with_what_it_cannot_keep() -> None:
     graph = Graph()
     graph.links.register(Link("radio", "lora"))
     operator = graph.links.bridge(HERE, THERE, link="radio")
@@ -59,7 +61,8 @@ def test_m114_what_a_link_carried_is_marked_with_what_it_cannot_keep() -> None:
     assert len(seen) == 1
 
 
-def test_m114_a_bridge_that_a_link_cannot_carry_is_refused_and_names_what_lacks() -> None:
+@pytest.mark.covers("M114")
+def test_a_bridge_that_a_link_cannot_carry_is_refused_and_names_what_lacks() -> None:
     graph = Graph()
     graph.links.register(WIRE)
     with pytest.raises(
@@ -80,7 +83,8 @@ def test_m114_a_bridge_that_a_link_cannot_carry_is_refused_and_names_what_lacks(
     assert [info.label for info in graph.operators()] == ["bridge"]
 
 
-def test_m114_links_are_known_by_name_and_forgotten() -> None:
+@pytest.mark.covers("M114")
+def test_links_are_known_by_name_and_forgotten() -> None:
     graph = Graph()
     assert graph.links.register(WIRE) is WIRE
     graph.links.register(Link("wire", "serial", LinkCapabilities(ordered=True)))
@@ -95,7 +99,8 @@ def test_m114_links_are_known_by_name_and_forgotten() -> None:
     assert [link.name for link in graph.links.all()] == ["tunnel"]
 
 
-def test_m59_m114_a_join_over_a_link_that_cannot_bring_what_it_needs_is_refused() -> None:
+@pytest.mark.covers("M59", "M114")
+def test_a_join_over_a_link_that_cannot_bring_what_it_needs_is_refused() -> None:
     graph = Graph()
     left = JoinInput(HERE)
     with pytest.raises(WiringError, match="link wire, which is not replayable"):

@@ -52,7 +52,7 @@ def releasing() -> Iterator[list[threading.Thread]]:
         assert not thread.is_alive()
 
 
-# M35: descriptors
+# Descriptors
 
 
 @pytest.mark.parametrize(
@@ -70,14 +70,16 @@ def releasing() -> Iterator[list[threading.Thread]]:
         {"capacity": 1 << 21},
     ],
 )
-def test_m35_a_descriptor_that_does_not_hold_together_is_refused(wrong: dict[str, Any]) -> None:
+@pytest.mark.covers("M35")
+def test_a_descriptor_that_does_not_hold_together_is_refused(wrong: dict[str, Any]) -> None:
     graph = Graph()
     with pytest.raises(WiringError):
         box(graph, **wrong)
     assert graph.flow.edges() == []
 
 
-def test_m35_a_consumer_takes_and_acknowledges() -> None:
+@pytest.mark.covers("M35")
+def test_a_consumer_takes_and_acknowledges() -> None:
     graph = Graph()
     orders = box(graph)
     with pytest.raises(WiringError, match="exists"):
@@ -99,7 +101,8 @@ def test_m35_a_consumer_takes_and_acknowledges() -> None:
         graph.flow.mailbox("other")
 
 
-async def test_m35_an_async_consumer_waits_without_blocking_the_loop() -> None:
+@pytest.mark.covers("M35")
+async def test_an_async_consumer_waits_without_blocking_the_loop() -> None:
     graph = Graph()
     orders = box(graph)
     consumer = orders.consumer()
@@ -118,10 +121,11 @@ async def test_m35_an_async_consumer_waits_without_blocking_the_loop() -> None:
         break
 
 
-# M36: overflow
+# Overflow
 
 
-def test_m36_block_overflow_waits(releasing: list[threading.Thread]) -> None:
+@pytest.mark.covers("M36")
+def test_block_overflow_waits(releasing: list[threading.Thread]) -> None:
     graph = Graph()
     orders = box(graph, capacity=2)
     consumer = orders.consumer()
@@ -152,7 +156,8 @@ def test_m36_block_overflow_waits(releasing: list[threading.Thread]) -> None:
     assert snapshot.blocked_writes >= 1
 
 
-def test_m36_block_gives_up_after_its_timeout_and_never_waits_inside_an_observer() -> None:
+@pytest.mark.covers("M36")
+def test_block_gives_up_after_its_timeout_and_never_waits_inside_an_observer() -> None:
     graph = Graph()
     orders = box(graph, capacity=1, block_timeout=0.01)
     orders.publish(1)
@@ -168,7 +173,8 @@ def test_m36_block_gives_up_after_its_timeout_and_never_waits_inside_an_observer
     assert graph.flow.published(orders.ingress) == 1
 
 
-async def test_m36_an_awaiting_publish_waits_for_credit_and_can_be_cancelled() -> None:
+@pytest.mark.covers("M36")
+async def test_an_awaiting_publish_waits_for_credit_and_can_be_cancelled() -> None:
     graph = Graph()
     orders = box(graph, capacity=1)
     consumer = orders.consumer()
@@ -183,7 +189,8 @@ async def test_m36_an_awaiting_publish_waits_for_credit_and_can_be_cancelled() -
     assert (event.value, event.seq) == (3, 2)
 
 
-def test_m36_reject_tells_the_producer_and_stores_nothing() -> None:
+@pytest.mark.covers("M36")
+def test_reject_tells_the_producer_and_stores_nothing() -> None:
     graph = Graph()
     orders = box(graph, capacity=1, overflow_policy="reject")
     orders.publish(1)
@@ -204,7 +211,8 @@ def test_m36_reject_tells_the_producer_and_stores_nothing() -> None:
         ("latest", [1, 4], "coalesced"),
     ],
 )
-def test_m36_what_is_lost_is_counted(policy: str, left: list[int], reason: str) -> None:
+@pytest.mark.covers("M36")
+def test_what_is_lost_is_counted(policy: str, left: list[int], reason: str) -> None:
     graph = Graph()
     orders = box(graph, capacity=2, overflow_policy=policy)
     graph.publish_many(orders.ingress, [1, 2, 3, 4])
@@ -213,7 +221,8 @@ def test_m36_what_is_lost_is_counted(policy: str, left: list[int], reason: str) 
     assert drain(orders.consumer()) == left
 
 
-def test_m36_a_leased_entry_is_never_dropped() -> None:
+@pytest.mark.covers("M36")
+def test_a_leased_entry_is_never_dropped() -> None:
     graph = Graph()
     orders = box(graph, capacity=1, overflow_policy="drop_oldest")
     consumer = orders.consumer()
@@ -225,7 +234,8 @@ def test_m36_a_leased_entry_is_never_dropped() -> None:
     delivery.ack()
 
 
-def test_m36_what_is_past_its_time_makes_room_before_a_write_is_refused() -> None:
+@pytest.mark.covers("M36")
+def test_what_is_past_its_time_makes_room_before_a_write_is_refused() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     orders = box(graph, capacity=2, overflow_policy="reject", ttl=10.0)
@@ -240,7 +250,8 @@ def test_m36_what_is_past_its_time_makes_room_before_a_write_is_refused() -> Non
     assert drain(orders.consumer()) == [2, 4]
 
 
-def test_m36_a_folder_keeps_everything_in_order(tmp_path: Path) -> None:
+@pytest.mark.covers("M36")
+def test_a_folder_keeps_everything_in_order(tmp_path: Path) -> None:
     graph = Graph()
     orders = box(graph, capacity=4, spill=tmp_path)
     consumer = orders.consumer()
@@ -258,7 +269,8 @@ def test_m36_a_folder_keeps_everything_in_order(tmp_path: Path) -> None:
     assert (counters.delivered, counters.dropped, counters.unexplained) == (60, {}, 0)
 
 
-def test_m36_what_is_on_disk_comes_first_in_the_next_life(tmp_path: Path) -> None:
+@pytest.mark.covers("M36")
+def test_what_is_on_disk_comes_first_in_the_next_life(tmp_path: Path) -> None:
     graph = Graph()
     orders = box(graph, capacity=1, spill=tmp_path)
     graph.publish_many(orders.ingress, [1, 2, 3])
@@ -271,7 +283,8 @@ def test_m36_what_is_on_disk_comes_first_in_the_next_life(tmp_path: Path) -> Non
     assert orders.snapshot().counters.unexplained == 0
 
 
-def test_m36_a_spill_that_cannot_be_written_is_counted_and_told(tmp_path: Path) -> None:
+@pytest.mark.covers("M36")
+def test_a_spill_that_cannot_be_written_is_counted_and_told(tmp_path: Path) -> None:
     graph = Graph()
     orders = box(graph, capacity=1, spill=tmp_path)
     spill: Any = orders._spill
@@ -282,7 +295,8 @@ def test_m36_a_spill_that_cannot_be_written_is_counted_and_told(tmp_path: Path) 
     assert "disk" in graph.failures()[1][0][1]
 
 
-def test_m36_an_event_larger_than_the_mailbox_is_refused() -> None:
+@pytest.mark.covers("M36")
+def test_an_event_larger_than_the_mailbox_is_refused() -> None:
     graph = Graph()
     scans = graph.mailbox("scans", MailboxDescriptor(max_bytes=100), schema=Schema.bytes())
     scans.publish(b"x" * 60)
@@ -293,10 +307,11 @@ def test_m36_an_event_larger_than_the_mailbox_is_refused() -> None:
     assert (scans.snapshot().payload_bytes, scans.snapshot().depth) == (60, 1)
 
 
-# M37: delivery modes
+# Delivery modes
 
 
-def test_m37_mpsc_serial_has_one_consumer() -> None:
+@pytest.mark.covers("M37")
+def test_mpsc_serial_has_one_consumer() -> None:
     graph = Graph()
     orders = box(graph)
     first = orders.consumer()
@@ -310,7 +325,8 @@ def test_m37_mpsc_serial_has_one_consumer() -> None:
         graph.connect(orders, B)
 
 
-def test_m37_mpmc_unique_gives_each_entry_to_one_member_of_each_group() -> None:
+@pytest.mark.covers("M37")
+def test_mpmc_unique_gives_each_entry_to_one_member_of_each_group() -> None:
     graph = Graph()
     orders = box(graph, delivery_mode="mpmc_unique")
     one, two, other = orders.consumer(), orders.consumer(), orders.consumer("audit")
@@ -329,7 +345,8 @@ def test_m37_mpmc_unique_gives_each_entry_to_one_member_of_each_group() -> None:
     assert orders.snapshot().depth == 0
 
 
-def test_m37_two_connected_routes_share_what_is_unique_and_copy_what_is_replicated() -> None:
+@pytest.mark.covers("M37")
+def test_two_connected_routes_share_what_is_unique_and_copy_what_is_replicated() -> None:
     for mode, wanted in (("mpmc_unique", 6), ("mpmc_replicated", 12)):
         graph = Graph()
         orders = box(graph, delivery_mode=mode)
@@ -345,7 +362,8 @@ def test_m37_two_connected_routes_share_what_is_unique_and_copy_what_is_replicat
         assert seen[1][-1].value == 9
 
 
-def test_m37_mpmc_replicated_gives_every_consumer_its_own_copy() -> None:
+@pytest.mark.covers("M37")
+def test_mpmc_replicated_gives_every_consumer_its_own_copy() -> None:
     graph = Graph()
     orders = box(graph, delivery_mode="mpmc_replicated")
     one, two = orders.consumer(), orders.consumer()
@@ -356,7 +374,8 @@ def test_m37_mpmc_replicated_gives_every_consumer_its_own_copy() -> None:
     assert orders.snapshot().depth == 0
 
 
-def test_m37_key_affine_keeps_a_key_with_its_member_until_nothing_of_it_is_in_flight() -> None:
+@pytest.mark.covers("M37")
+def test_key_affine_keeps_a_key_with_its_member_until_nothing_of_it_is_in_flight() -> None:
     graph = Graph()
     orders = box(graph, delivery_mode="key_affine", capacity=512)
     one, two = orders.consumer(name="one"), orders.consumer(name="two")
@@ -380,10 +399,11 @@ def test_m37_key_affine_keeps_a_key_with_its_member_until_nothing_of_it_is_in_fl
     assert all(values == sorted(values) for values in order.values())
 
 
-# M38: orderings
+# Orderings
 
 
-def test_m38_priority_is_stable() -> None:
+@pytest.mark.covers("M38")
+def test_priority_is_stable() -> None:
     graph = Graph()
     orders = box(graph, ordering_policy="priority_stable")
     for number, qos in enumerate((0, 5, 1, 5, 0)):
@@ -391,7 +411,8 @@ def test_m38_priority_is_stable() -> None:
     assert drain(orders.consumer()) == [1, 3, 2, 0, 4]
 
 
-def test_m38_turns_are_taken_by_weight() -> None:
+@pytest.mark.covers("M38")
+def test_turns_are_taken_by_weight() -> None:
     graph = Graph()
     orders = box(graph, ordering_policy="weighted_fair", weights={"a": 3})
     for number in range(16):
@@ -399,7 +420,8 @@ def test_m38_turns_are_taken_by_weight() -> None:
     assert drain(orders.consumer()) == [0, 1, 2, 8, 3, 4, 5, 9, 6, 7, 10, 11, 12, 13, 14, 15]
 
 
-def test_m38_producers_take_turns() -> None:
+@pytest.mark.covers("M38")
+def test_producers_take_turns() -> None:
     graph = Graph()
     orders = box(graph, ordering_policy="round_robin_by_producer")
     graph.publish_many(orders.ingress, [1, 2, 3])
@@ -415,7 +437,8 @@ def test_m38_producers_take_turns() -> None:
     assert drain(orders.consumer()) == [1, 10, 2, 20, 3]
 
 
-def test_m38_keyed_fifo_lets_one_entry_of_a_key_be_in_flight() -> None:
+@pytest.mark.covers("M38")
+def test_keyed_fifo_lets_one_entry_of_a_key_be_in_flight() -> None:
     graph = Graph()
     orders = box(graph, ordering_policy="keyed_fifo", delivery_mode="mpmc_unique")
     consumer = orders.consumer()
@@ -432,7 +455,8 @@ def test_m38_keyed_fifo_lets_one_entry_of_a_key_be_in_flight() -> None:
     assert third.value == 3
 
 
-def test_m38_latest_only_holds_one_and_unordered_says_so() -> None:
+@pytest.mark.covers("M38")
+def test_latest_only_holds_one_and_unordered_says_so() -> None:
     graph = Graph()
     latest = box(graph, ordering_policy="latest_only")
     graph.publish_many(latest.ingress, [1, 2, 3])
@@ -445,10 +469,11 @@ def test_m38_latest_only_holds_one_and_unordered_says_so() -> None:
     assert delivery.event.taints == ["ORDER_POSSIBLY_OUT_OF_ORDER"]
 
 
-# M39: payloads; leases, redelivery, poison
+# Payloads; leases, redelivery, poison
 
 
-def test_m39_queued_entries_keep_their_payloads_and_reach_observers_when_connected() -> None:
+@pytest.mark.covers("M39")
+def test_queued_entries_keep_their_payloads_and_reach_observers_when_connected() -> None:
     graph = Graph()
     orders = box(graph)
     graph.flow.retain(orders.ingress, history=0)
@@ -458,7 +483,8 @@ def test_m39_queued_entries_keep_their_payloads_and_reach_observers_when_connect
     assert [event.value for event in seen] == [1, 2, 3]
 
 
-def test_m39_given_back_entries_come_first_again_and_say_so() -> None:
+@pytest.mark.covers("M39")
+def test_given_back_entries_come_first_again_and_say_so() -> None:
     graph = Graph()
     orders = box(graph)
     consumer = orders.consumer()
@@ -478,7 +504,8 @@ def test_m39_given_back_entries_come_first_again_and_say_so() -> None:
     assert drain(consumer) == [2]
 
 
-def test_m39_a_lease_that_runs_out_gives_the_entry_to_somebody_else() -> None:
+@pytest.mark.covers("M39")
+def test_a_lease_that_runs_out_gives_the_entry_to_somebody_else() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     orders = box(graph, delivery_mode="mpmc_unique", lease=5.0, backoff=1.0)
@@ -500,7 +527,8 @@ def test_m39_a_lease_that_runs_out_gives_the_entry_to_somebody_else() -> None:
     assert orders.snapshot().counters.delivered == 1
 
 
-def test_m39_a_consumer_that_waits_gets_what_runs_out_without_anybody_else_doing_anything() -> None:
+@pytest.mark.covers("M39")
+def test_a_consumer_that_waits_gets_what_runs_out_without_anybody_else_doing_anything() -> None:
     graph = Graph()
     orders = box(graph, delivery_mode="mpmc_unique", lease=0.05)
     slow, quick = orders.consumer(), orders.consumer()
@@ -512,7 +540,8 @@ def test_m39_a_consumer_that_waits_gets_what_runs_out_without_anybody_else_doing
     found.ack()
 
 
-def test_m39_after_the_last_attempt_it_goes_to_the_poison_route_with_the_reason() -> None:
+@pytest.mark.covers("M39")
+def test_after_the_last_attempt_it_goes_to_the_poison_route_with_the_reason() -> None:
     graph = Graph()
     orders = box(graph, max_attempts=2)
     poisoned = collect(graph, orders.poison)
@@ -532,7 +561,8 @@ def test_m39_after_the_last_attempt_it_goes_to_the_poison_route_with_the_reason(
     assert graph.failures()[0] == 2
 
 
-def test_m40_a_snapshot_tells_the_truth() -> None:
+@pytest.mark.covers("M40")
+def test_a_snapshot_tells_the_truth() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     orders = box(graph, capacity=3, overflow_policy="drop_oldest")
@@ -565,7 +595,8 @@ def test_m40_a_snapshot_tells_the_truth() -> None:
     st.sampled_from(["reject", "drop_oldest", "drop_newest", "latest"]),
 )
 @settings(max_examples=120, deadline=None)
-def test_m37_nothing_is_lost_or_given_twice(
+@pytest.mark.covers("M37")
+def test_nothing_is_lost_or_given_twice(
     steps: list[tuple[str, int]], ordering: Any, mode: Any, overflow: Any
 ) -> None:
     clock = ManualClock()
@@ -620,10 +651,11 @@ def test_m37_nothing_is_lost_or_given_twice(
     assert counters.delivered + sum(counters.dropped.values()) == number
 
 
-# M33, M34: policies and credit
+# Policies and credit
 
 
-def test_m33_unknown_values_are_refused_and_fields_compose_one_by_one() -> None:
+@pytest.mark.covers("M33")
+def test_unknown_values_are_refused_and_fields_compose_one_by_one() -> None:
     with pytest.raises(WiringError, match="whatever"):
         FlowPolicy(overflow="whatever")
     graph = Graph()
@@ -643,7 +675,8 @@ def test_m33_unknown_values_are_refused_and_fields_compose_one_by_one() -> None:
     ]
 
 
-def test_m33_the_policy_that_is_shown_is_the_one_that_is_executed() -> None:
+@pytest.mark.covers("M33")
+def test_the_policy_that_is_shown_is_the_one_that_is_executed() -> None:
     graph = Graph()
     seen = collect(graph, B)
     gate = threading.Event()
@@ -668,7 +701,8 @@ def test_m33_the_policy_that_is_shown_is_the_one_that_is_executed() -> None:
         graph.connect(A, text)
 
 
-def test_m33_reject_and_block_hold_producers_up_through_operators_and_connections() -> None:
+@pytest.mark.covers("M33")
+def test_reject_and_block_hold_producers_up_through_operators_and_connections() -> None:
     graph = Graph()
     graph.pipe(A).map(lambda value: value + 1).into(B)
     graph.connect(B, C)
@@ -692,7 +726,8 @@ def test_m33_reject_and_block_hold_producers_up_through_operators_and_connection
         assert edge.counters.dropped == {"overflow_newest": 2}
 
 
-def test_m34_credit_is_spent_comes_back_and_never_goes_below_zero(releasing: list[threading.Thread]) -> None:
+@pytest.mark.covers("M34")
+def test_credit_is_spent_comes_back_and_never_goes_below_zero(releasing: list[threading.Thread]) -> None:
     graph = Graph()
     stream = graph.stream(A, capacity=3, overflow="block", replay_latest=False)
     total = 300
@@ -721,7 +756,8 @@ def test_m34_credit_is_spent_comes_back_and_never_goes_below_zero(releasing: lis
     graph.publish(A, 1)
 
 
-def test_m34_a_slow_lossy_branch_does_not_hold_up_the_lossless_ones() -> None:
+@pytest.mark.covers("M34")
+def test_a_slow_lossy_branch_does_not_hold_up_the_lossless_ones() -> None:
     graph = Graph()
     lossy = graph.stream(A, capacity=1, replay_latest=False)
     sure = graph.stream(A, capacity=5, overflow="reject", replay_latest=False)
@@ -731,7 +767,8 @@ def test_m34_a_slow_lossy_branch_does_not_hold_up_the_lossless_ones() -> None:
     assert (lossy.counters.pending, sure.counters.pending) == (1, 3)
 
 
-def test_m34_the_last_of_the_input_queue_is_kept_for_commands() -> None:
+@pytest.mark.covers("M34")
+def test_the_last_of_the_input_queue_is_kept_for_commands() -> None:
     graph = Graph()
     results: list[str] = []
     debug = route("dock", "crane", "log", schema=INT, plane="debug", variant="debug")
@@ -756,7 +793,8 @@ def test_m34_the_last_of_the_input_queue_is_kept_for_commands() -> None:
     ]
 
 
-def test_m15_connections_go_through_and_cycles_need_a_mailbox() -> None:
+@pytest.mark.covers("M15")
+def test_connections_go_through_and_cycles_need_a_mailbox() -> None:
     graph = Graph()
     seen = collect(graph, C)
     graph.connect(A, B)

@@ -17,7 +17,8 @@ INT: Schema[int] = Schema.int()
 A = route("dock", "crane", "a", schema=INT)
 
 
-def test_m36_s13_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_delivered(
+@pytest.mark.covers("M36")
+def test_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_delivered(
     tmp_path: Path,
 ) -> None:
     code = textwrap.dedent(
@@ -54,7 +55,8 @@ def test_m36_s13_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_de
 
 @pytest.mark.parametrize("ends", ["closed", "killed"])
 @pytest.mark.parametrize("acknowledged", [0, 3, 500, 999, 1000])
-def test_m36_what_was_acknowledged_before_a_restart_does_not_come_again(
+@pytest.mark.covers("M36")
+def test_what_was_acknowledged_before_a_restart_does_not_come_again(
     tmp_path: Path, acknowledged: int, ends: str
 ) -> None:
     code = textwrap.dedent(
@@ -88,7 +90,8 @@ def test_m36_what_was_acknowledged_before_a_restart_does_not_come_again(
         assert again == list(range(max(4, acknowledged), 1000))
 
 
-def test_m36_what_was_brought_back_and_not_acknowledged_stays_on_disk(tmp_path: Path) -> None:
+@pytest.mark.covers("M36")
+def test_what_was_brought_back_and_not_acknowledged_stays_on_disk(tmp_path: Path) -> None:
     blob = Schema.bytes()
     descriptor = MailboxDescriptor(capacity=4, spill=tmp_path)
     with Graph().mailbox("blobs", descriptor, schema=blob) as blobs:
@@ -110,7 +113,8 @@ def test_m36_what_was_brought_back_and_not_acknowledged_stays_on_disk(tmp_path: 
 
 
 @pytest.mark.parametrize("change", ["gone", "torn", "of another log"])
-def test_m36_a_place_that_cannot_be_trusted_costs_duplicates_and_nothing_else(
+@pytest.mark.covers("M36")
+def test_a_place_that_cannot_be_trusted_costs_duplicates_and_nothing_else(
     tmp_path: Path, change: str
 ) -> None:
     descriptor = MailboxDescriptor(capacity=1, spill=tmp_path)
@@ -143,7 +147,7 @@ def test_m36_a_place_that_cannot_be_trusted_costs_duplicates_and_nothing_else(
 
 
 @pytest.mark.parametrize("reader", ["stream", "observer"])
-def test_s14_a_reader_that_rejects_tells_the_producer_and_takes_no_number(reader: str) -> None:
+def test_a_reader_that_rejects_tells_the_producer_and_takes_no_number(reader: str) -> None:
     graph = Graph()
     gate = threading.Event()
     inside = threading.Event()

@@ -65,7 +65,8 @@ def transcript(graph: Graph) -> list[tuple[str, int, Any]]:
     return seen
 
 
-def test_m100_equal_wiring_gives_equal_bytes_whatever_the_order() -> None:
+@pytest.mark.covers("M100")
+def test_equal_wiring_gives_equal_bytes_whatever_the_order() -> None:
     documents = {wired(order).manifest().encode() for order in range(20)}
     assert len(documents) == 1
     (document,) = documents
@@ -73,7 +74,8 @@ def test_m100_equal_wiring_gives_equal_bytes_whatever_the_order() -> None:
     assert read_manifest(document).encode() == document
 
 
-def test_m100_a_manifest_loads_back_and_behaves_the_same() -> None:
+@pytest.mark.covers("M100")
+def test_a_manifest_loads_back_and_behaves_the_same() -> None:
     document = wired().manifest().encode()
     loaded = Graph.load(document, functions=FUNCTIONS)
     assert loaded.manifest().encode() == document
@@ -220,7 +222,8 @@ BAD: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_hs10_a_bad_manifest_is_refused_with_its_place(name: str) -> None:
+@pytest.mark.covers("HS10")
+def test_a_bad_manifest_is_refused_with_its_place(name: str) -> None:
     document, word = BAD[name]
     with pytest.raises(WiringError, match=word):
         Graph.load(document, functions=FUNCTIONS)
@@ -242,13 +245,15 @@ def test_hs10_a_bad_manifest_is_refused_with_its_place(name: str) -> None:
         (lambda d: d["bindings"][0].update(reported=DEMAND.address), "stream"),
     ],
 )
-def test_hs10_a_manifest_that_cannot_be_wired_leaves_no_graph(change: Any, word: str) -> None:
+@pytest.mark.covers("HS10")
+def test_a_manifest_that_cannot_be_wired_leaves_no_graph(change: Any, word: str) -> None:
     with pytest.raises((WiringError, SchemaMismatch)) as caught:
         Graph.load(bad(change), functions=FUNCTIONS)
     assert word in str(caught.value)
 
 
-def test_hs10_a_hundred_thousand_operators_are_refused_by_number() -> None:
+@pytest.mark.covers("HS10")
+def test_a_hundred_thousand_operators_are_refused_by_number() -> None:
     document = json.loads(wired().manifest().encode())
     document["operators"] = [document["operators"][0]] * 100_000
     with pytest.raises(WiringError, match="operators: 100000 entries, at most"):
@@ -256,7 +261,8 @@ def test_hs10_a_hundred_thousand_operators_are_refused_by_number() -> None:
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_hs10_damaged_manifests_are_refused_or_loaded_and_never_half(seed: int) -> None:
+@pytest.mark.covers("HS10")
+def test_damaged_manifests_are_refused_or_loaded_and_never_half(seed: int) -> None:
     rng = random.Random(seed)
     good = json.loads(wired().manifest().encode())
     junk: list[Any] = [None, True, -1, 2**63, "", "x" * 500, ">", [], {}, [[]], {"kind": 1}, CELSIUS.address]
@@ -283,7 +289,8 @@ def test_hs10_damaged_manifests_are_refused_or_loaded_and_never_half(seed: int) 
         assert graph.manifest().encode() != before or document == json.loads(before)
 
 
-def test_m100_mermaid_names_every_route_and_operator_once() -> None:
+@pytest.mark.covers("M100")
+def test_mermaid_names_every_route_and_operator_once() -> None:
     text = wired().diagram()
     assert text == wired(7).diagram()
     assert text.startswith("flowchart LR\n")
@@ -292,7 +299,8 @@ def test_m100_mermaid_names_every_route_and_operator_once() -> None:
     assert text.count("-->") >= 8
 
 
-def test_m100_svg_is_whole_loads_nothing_and_escapes() -> None:
+@pytest.mark.covers("M100")
+def test_svg_is_whole_loads_nothing_and_escapes() -> None:
     graph = wired()
     graph.name = '<script>&"'
     picture = graph.diagram("svg")

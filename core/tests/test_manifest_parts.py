@@ -88,7 +88,8 @@ def transcript(graph: Graph) -> list[tuple[str, Any]]:
     return seen
 
 
-def test_m100_mailboxes_policies_loops_links_and_bounds_load_back_and_behave_the_same() -> None:
+@pytest.mark.covers("M100")
+def test_mailboxes_policies_loops_links_and_bounds_load_back_and_behave_the_same() -> None:
     documents = {wired(order).manifest().encode() for order in range(12)}
     assert len(documents) == 1
     (document,) = documents
@@ -108,7 +109,8 @@ def test_m100_mailboxes_policies_loops_links_and_bounds_load_back_and_behave_the
     assert loaded.links.all() == [Link("radio", "lora", LinkCapabilities(ordered=True))]
 
 
-def test_m100_everything_is_taken_off_by_a_plan_and_put_back() -> None:
+@pytest.mark.covers("M100")
+def test_everything_is_taken_off_by_a_plan_and_put_back() -> None:
     graph = wired()
     whole = graph.manifest()
     bare = Manifest(whole.format, whole.name, whole.routes)
@@ -132,7 +134,8 @@ def test_m100_everything_is_taken_off_by_a_plan_and_put_back() -> None:
     assert transcript(graph) == transcript(wired())
 
 
-def test_m100_a_plan_that_fails_puts_mailboxes_and_loops_back() -> None:
+@pytest.mark.covers("M100")
+def test_a_plan_that_fails_puts_mailboxes_and_loops_back() -> None:
     graph = wired()
     before = graph.manifest()
     wrong = Manifest(before.format, before.name, before.routes, connections=before.connections[:1])
@@ -155,7 +158,8 @@ def test_m100_a_plan_that_fails_puts_mailboxes_and_loops_back() -> None:
     assert graph.manifest().encode() == before.encode()
 
 
-def test_m100_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
+@pytest.mark.covers("M100")
+def test_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
     old = wired().manifest()
     new = wired().manifest()
     other = Graph.load(new, functions=FUNCTIONS)
@@ -180,7 +184,8 @@ def test_m100_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
         ("links", {"capabilities": ["fast"]}, "unknown capability"),
     ],
 )
-def test_hs10_parts_that_cannot_be_are_refused_with_their_place(
+@pytest.mark.covers("HS10")
+def test_parts_that_cannot_be_are_refused_with_their_place(
     where: str, what: dict[str, Any], why: str
 ) -> None:
     document = msgspec.to_builtins(wired().manifest())
@@ -193,7 +198,8 @@ def test_hs10_parts_that_cannot_be_are_refused_with_their_place(
         Graph.load(document, functions=FUNCTIONS)
 
 
-def test_m100_topology_and_diagrams_show_mailboxes_and_loops() -> None:
+@pytest.mark.covers("M100")
+def test_topology_and_diagrams_show_mailboxes_and_loops() -> None:
     graph = wired()
     links = {(row.source, row.target) for row in graph.query("topology").rows if isinstance(row, LinkRow)}
     assert links >= {
@@ -215,7 +221,8 @@ def test_m100_topology_and_diagrams_show_mailboxes_and_loops() -> None:
     assert "control loop" not in graph.diagram()
 
 
-def test_m100_a_spilling_mailbox_gives_its_folder_up_when_a_plan_takes_it_off(tmp_path: Path) -> None:
+@pytest.mark.covers("M100")
+def test_a_spilling_mailbox_gives_its_folder_up_when_a_plan_takes_it_off(tmp_path: Path) -> None:
     graph = Graph(name="dock")
     descriptor = MailboxDescriptor(capacity=1, spill=tmp_path)
     box = graph.mailbox("jobs", descriptor, schema=Schema.int())

@@ -79,7 +79,8 @@ def desk() -> Network:
 
 
 @pytest.mark.parametrize("suffix", ["toml", "json"])
-def test_r31_a_network_survives_a_round_trip(tmp_path: Path, suffix: str) -> None:
+@pytest.mark.covers("R31")
+def test_a_network_survives_a_round_trip(tmp_path: Path, suffix: str) -> None:
     first = tmp_path / f"first.{suffix}"
     second = tmp_path / f"second.{suffix}"
     desk().save(first)
@@ -99,14 +100,16 @@ VALUES = st.recursive(
 
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(KEYS, st.dictionaries(KEYS, VALUES, max_size=3), st.sampled_from(["toml", "json"]))
-def test_r31_any_plain_setting_keeps_its_value_type_and_order(
+@pytest.mark.covers("R31")
+def test_any_plain_setting_keeps_its_value_type_and_order(
     name: str, config: dict[str, Any], syntax: Any
 ) -> None:
     spec = NetworkSpec(name="n", actors={name: ActorSpec(use="x", config=config)}, properties=config)
     assert repr(read_network(write_network(spec, syntax, lambda _: Schema.int()), syntax, "n")) == repr(spec)
 
 
-def test_r32_a_loaded_network_runs(tmp_path: Path) -> None:
+@pytest.mark.covers("R32")
+def test_a_loaded_network_runs(tmp_path: Path) -> None:
     """In reflow, running a loaded graph aborts the process."""
     desk().save(tmp_path / "desk.toml")
     with Network.load(tmp_path / "desk.toml", actors={"Price": Price}) as net:
@@ -138,7 +141,8 @@ def test_r32_a_loaded_network_runs(tmp_path: Path) -> None:
     ],
     ids=lambda text: text.removeprefix(HEAD)[:30],
 )
-def test_r31_a_wrong_file_is_refused_with_its_location(tmp_path: Path, text: str, said: str) -> None:
+@pytest.mark.covers("R31")
+def test_a_wrong_file_is_refused_with_its_location(tmp_path: Path, text: str, said: str) -> None:
     (tmp_path / "desk.toml").write_text(text)
     graph = Graph()
     with pytest.raises(MeshfoldError, match=f"desk.toml.*{said}"):
@@ -146,14 +150,16 @@ def test_r31_a_wrong_file_is_refused_with_its_location(tmp_path: Path, text: str
     assert graph.operators() == [] and "antigravity" not in sys.modules
 
 
-def test_r31_an_endless_file_and_repeated_keys_are_refused() -> None:
+@pytest.mark.covers("R31")
+def test_an_endless_file_and_repeated_keys_are_refused() -> None:
     with pytest.raises(WiringError, match="more than 67108864 bytes"):
         Network.load("/dev/zero")
     with pytest.raises(WiringError, match="twice"):
         read_network('{"name": "a", "name": "b"}', "json", "n")
 
 
-def test_r31_what_could_not_be_loaded_again_is_not_saved(tmp_path: Path) -> None:
+@pytest.mark.covers("R31")
+def test_what_could_not_be_loaded_again_is_not_saved(tmp_path: Path) -> None:
     nets = [desk() for _ in range(3)]
     nets[0].properties["x"] = object()
     nets[1].properties["x"] = {1: 2}
@@ -164,7 +170,8 @@ def test_r31_what_could_not_be_loaded_again_is_not_saved(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
-def test_r35_check_finds_orphans_unbounded_state_and_half_placed_connections() -> None:
+@pytest.mark.covers("R35")
+def test_check_finds_orphans_unbounded_state_and_half_placed_connections() -> None:
     assert desk().check() == [
         "the state price.seen can grow without a bound; tick.pool has one",
         "lonely is connected to nothing",
@@ -172,7 +179,8 @@ def test_r35_check_finds_orphans_unbounded_state_and_half_placed_connections() -
     ]
 
 
-def test_r35_diagrams_show_ports_and_can_collapse_subgraphs() -> None:
+@pytest.mark.covers("R35")
+def test_diagrams_show_ports_and_can_collapse_subgraphs() -> None:
     def texts(svg: str) -> set[str | None]:
         return {text.text for text in ElementTree.fromstring(svg).iterfind(".//{*}text")}
 
@@ -187,7 +195,8 @@ def test_r35_diagrams_show_ports_and_can_collapse_subgraphs() -> None:
 
 @settings(max_examples=50, deadline=None, derandomize=True)
 @given(st.lists(st.tuples(st.sampled_from("abcdefg"), st.sampled_from("abcdefg"))))
-def test_r35_boxes_never_overlap(pairs: list[tuple[str, str]]) -> None:
+@pytest.mark.covers("R35")
+def test_boxes_never_overlap(pairs: list[tuple[str, str]]) -> None:
     layout = arrange(dict.fromkeys("abcdefg", 50), [(source, 10, sink, 30) for source, sink in pairs])
     for box, column in layout.column.items():
         assert column >= 0 and 0 <= layout.top[box] <= layout.height - 50
@@ -195,7 +204,8 @@ def test_r35_boxes_never_overlap(pairs: list[tuple[str, str]]) -> None:
         assert all(abs(layout.top[box] - layout.top[other]) > 50 for other in beside)
 
 
-def test_r35_the_manifest_and_the_diagram_of_a_graph_have_its_actors() -> None:
+@pytest.mark.covers("R35")
+def test_the_manifest_and_the_diagram_of_a_graph_have_its_actors() -> None:
     with desk() as net:
         net.start()
         assert "actor: desk/price" in net.graph.diagram()

@@ -24,7 +24,8 @@ def values(graph: Graph) -> list[int]:
     return [event.value for event in graph.replay(OUT).events]
 
 
-def test_m20_debounce_gives_the_last_value_after_silence_and_counts_the_others() -> None:
+@pytest.mark.covers("M20")
+def test_debounce_gives_the_last_value_after_silence_and_counts_the_others() -> None:
     graph, clock = timed()
     installed = graph.pipe(IN).debounce(1.0).into(OUT)
     for item in (1, 2, 3):
@@ -52,7 +53,8 @@ def test_what_was_due_before_an_event_comes_before_it_without_any_other_clock() 
     assert values(graph) == [1]
 
 
-def test_m20_throttle_lets_the_first_pass_and_taints_the_next() -> None:
+@pytest.mark.covers("M20")
+def test_throttle_lets_the_first_pass_and_taints_the_next() -> None:
     graph, clock = timed()
     installed = graph.pipe(IN).throttle(1.0).into(OUT)
     for item in range(4):
@@ -63,7 +65,8 @@ def test_m20_throttle_lets_the_first_pass_and_taints_the_next() -> None:
     assert installed.counters.dropped == {"sampled": 2}
 
 
-def test_m20_sample_gives_the_newest_at_each_beat_or_pulse_and_nothing_twice() -> None:
+@pytest.mark.covers("M20")
+def test_sample_gives_the_newest_at_each_beat_or_pulse_and_nothing_twice() -> None:
     graph, clock = timed()
     graph.pipe(IN).sample(1.0).into(OUT)
     graph.publish(IN, 1)
@@ -198,7 +201,8 @@ def test_a_state_of_a_machine_whose_clock_was_ahead_holds_nothing_up(kind: str) 
     assert values(later)[-1] == 2
 
 
-def test_m41_coalesce_gives_the_newest_of_each_window_and_counts_the_rest() -> None:
+@pytest.mark.covers("M41")
+def test_coalesce_gives_the_newest_of_each_window_and_counts_the_rest() -> None:
     graph, clock = timed()
     installed = graph.pipe(IN).coalesce_latest(0.01).into(OUT)
     for item in range(10):
@@ -233,7 +237,8 @@ def test_reduce_gives_the_state_when_asked_and_only_if_it_changed() -> None:
     assert seen == native == [6]
 
 
-def test_m20_scan_hysteresis_and_flat_map() -> None:
+@pytest.mark.covers("M20")
+def test_scan_hysteresis_and_flat_map() -> None:
     graph = Graph()
     scanned: list[Any] = []
     none: list[int] = []
@@ -248,7 +253,8 @@ def test_m20_scan_hysteresis_and_flat_map() -> None:
     assert spread == [0.0, 0.5, 1.5, 1.0, 0.5, 1.5, 2.5, 1.5, 0.5, 1.5, 1.0, 0.5]
 
 
-def test_m95_a_repair_clears_what_it_proves_and_leaves_a_note_with_each_event() -> None:
+@pytest.mark.covers("M95")
+def test_a_repair_clears_what_it_proves_and_leaves_a_note_with_each_event() -> None:
     graph = Graph()
     time: dict[str, Any] = {"cleared": [Taint.TIME_UNKNOWN], "added": [Taint.TIME_REPAIRED], "by": "ntp-7"}
     graph.pipe(IN).repair("time", proof="offset 3 ms", **time).into(OUT)
@@ -273,7 +279,8 @@ def test_m95_a_repair_clears_what_it_proves_and_leaves_a_note_with_each_event() 
         ("time", ["BANANA"], [], "p", "unknown taint"),
     ],
 )
-def test_m95_a_repair_that_is_not_licensed_is_refused_before_anything_is_emitted(
+@pytest.mark.covers("M95")
+def test_a_repair_that_is_not_licensed_is_refused_before_anything_is_emitted(
     domain: str, cleared: list[str], added: list[str], proof: str, why: str
 ) -> None:
     graph = Graph()

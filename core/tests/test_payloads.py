@@ -42,7 +42,8 @@ class Disk:
         return self.data
 
 
-def test_m90_whoever_looks_at_metadata_reads_no_payload() -> None:
+@pytest.mark.covers("M90")
+def test_whoever_looks_at_metadata_reads_no_payload() -> None:
     graph = Graph()
     disk = Disk()
     seen: list[Event[str]] = []
@@ -67,7 +68,8 @@ def test_m90_whoever_looks_at_metadata_reads_no_payload() -> None:
     )
 
 
-def test_m91_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None:
+@pytest.mark.covers("M91")
+def test_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None:
     graph = Graph()
     got: list[Any] = []
     copy = route("lidar-1", "scan", "copy", schema=Schema.str())
@@ -87,7 +89,8 @@ def test_m91_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None
     assert "points" in got
 
 
-def test_m90_an_eager_payload_opens_as_well() -> None:
+@pytest.mark.covers("M90")
+def test_an_eager_payload_opens_as_well() -> None:
     graph = Graph()
     event = graph.publish(CLOUD, "here")
     assert graph.payloads.open(event).value == "here"
@@ -95,7 +98,8 @@ def test_m90_an_eager_payload_opens_as_well() -> None:
         graph.payloads.open(NUMBERS)
 
 
-def test_m90_opens_at_the_same_time_share_one_fetch() -> None:
+@pytest.mark.covers("M90")
+def test_opens_at_the_same_time_share_one_fetch() -> None:
     graph = Graph()
     begun = threading.Event()
     go = threading.Event()
@@ -126,7 +130,8 @@ def test_m90_opens_at_the_same_time_share_one_fetch() -> None:
     assert reads == [1]
 
 
-def test_m91_opening_what_was_evicted_is_an_error_and_never_empty_bytes() -> None:
+@pytest.mark.covers("M91")
+def test_opening_what_was_evicted_is_an_error_and_never_empty_bytes() -> None:
     graph = Graph()
     graph.payloads.configure(CLOUD, PayloadPolicy(max_bytes=10))
     first = graph.payloads.publish(CLOUD, LazyPayloadSource(Disk()))
@@ -145,7 +150,8 @@ def test_m91_opening_what_was_evicted_is_an_error_and_never_empty_bytes() -> Non
         graph.payloads.configure(CLOUD, PayloadPolicy())
 
 
-def test_m91_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
+@pytest.mark.covers("M91")
+def test_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         for policy, reads in (
             (PayloadPolicy("inline"), 1),
@@ -176,7 +182,8 @@ def test_m91_each_retention_keeps_payloads_its_own_way(tmp_path: Path) -> None:
             PayloadPolicy(**wrong)
 
 
-def test_m91_bytes_that_are_not_those_that_were_published_are_refused() -> None:
+@pytest.mark.covers("M91")
+def test_bytes_that_are_not_those_that_were_published_are_refused() -> None:
     graph = Graph()
     disk = Disk()
     graph.payloads.configure(CLOUD, PayloadPolicy("external_store"))
@@ -191,7 +198,8 @@ def test_m91_bytes_that_are_not_those_that_were_published_are_refused() -> None:
     assert graph.payloads.demand()[0].damaged == 2
 
 
-def test_m91_a_source_that_fails_is_told_to_everybody_and_tried_again() -> None:
+@pytest.mark.covers("M91")
+def test_a_source_that_fails_is_told_to_everybody_and_tried_again() -> None:
     graph = Graph()
     answers: list[Any] = [OSError("no disk"), b"points"]
 
@@ -209,7 +217,8 @@ def test_m91_a_source_that_fails_is_told_to_everybody_and_tried_again() -> None:
     assert graph.payloads.demand()[0].on_the_way == 0
 
 
-async def test_m91_open_credit_is_apart_from_metadata_and_bounded() -> None:
+@pytest.mark.covers("M91")
+async def test_open_credit_is_apart_from_metadata_and_bounded() -> None:
     graph = Graph()
     graph.payloads.configure(CLOUD, PayloadPolicy(opens=1, open_bytes=100))
     begun = threading.Event()
@@ -240,7 +249,8 @@ async def test_m91_open_credit_is_apart_from_metadata_and_bounded() -> None:
 # Ephemeral routes
 
 
-def test_m102_whoever_publishes_on_an_ephemeral_route_gets_its_taint_and_its_end() -> None:
+@pytest.mark.covers("M102")
+def test_whoever_publishes_on_an_ephemeral_route_gets_its_taint_and_its_end() -> None:
     graph = Graph()
     bare = route("a", "b", "c", schema=Schema.int(), layer="ephemeral")
     with pytest.raises(WiringError, match="time to live"):
@@ -259,7 +269,8 @@ def test_m102_whoever_publishes_on_an_ephemeral_route_gets_its_taint_and_its_end
         graph.links.tap(held.route)
 
 
-def test_m102_at_the_end_everything_of_it_goes() -> None:
+@pytest.mark.covers("M102")
+def test_at_the_end_everything_of_it_goes() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     r = graph.flow.ephemeral("a", "b", "c", schema=Schema.int(), ttl_s=5).route
@@ -290,7 +301,8 @@ def wired(graph: Graph) -> list[int]:
     return seen
 
 
-def test_m60_operators_have_their_state_back_after_a_restart(tmp_path: Path) -> None:
+@pytest.mark.covers("M60")
+def test_operators_have_their_state_back_after_a_restart(tmp_path: Path) -> None:
     path = tmp_path / "state"
     graph = Graph(name="line")
     wired(graph)
@@ -322,7 +334,8 @@ def test_m60_operators_have_their_state_back_after_a_restart(tmp_path: Path) -> 
     assert seen == [1, 2, 3]
 
 
-def test_m60_two_operators_of_one_name_are_refused(tmp_path: Path) -> None:
+@pytest.mark.covers("M60")
+def test_two_operators_of_one_name_are_refused(tmp_path: Path) -> None:
     graph = Graph()
     for r in (NUMBERS, OUT):
         graph.capacitor(r, route("x", "y", r.addr.stream, schema=Schema.int()), demand=ASK, name="same")

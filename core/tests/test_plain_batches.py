@@ -23,7 +23,7 @@ KINDS: tuple[tuple[Schema[Any], Callable[[int], Any]], ...] = (
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind[0].kind)
 @pytest.mark.parametrize("way", ["nobody", "readers", "operators", "connected"])
-def test_s2_a_plain_batch_enters_as_it_does_event_by_event(
+def test_a_plain_batch_enters_as_it_does_event_by_event(
     kind: tuple[Schema[Any], Callable[[int], Any]], way: str
 ) -> None:
     schema, make = kind

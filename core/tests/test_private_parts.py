@@ -25,7 +25,8 @@ from meshfold.core.middleware import Middleware
 TEMPERATURE = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))
 
 
-def test_m102_an_ephemeral_route_keeps_nothing_and_ends_with_its_lifetime() -> None:
+@pytest.mark.covers("M102")
+def test_an_ephemeral_route_keeps_nothing_and_ends_with_its_lifetime() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0)
@@ -54,7 +55,8 @@ def test_m102_an_ephemeral_route_keeps_nothing_and_ends_with_its_lifetime() -> N
         graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0)
 
 
-def test_m102_the_system_clock_ends_it_without_anybody_asking() -> None:
+@pytest.mark.covers("M102")
+def test_the_system_clock_ends_it_without_anybody_asking() -> None:
     graph = Graph()
     noise = graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=0.01)
     while noise.open:
@@ -62,7 +64,8 @@ def test_m102_the_system_clock_ends_it_without_anybody_asking() -> None:
     assert noise.latest is None
 
 
-def test_m102_seeded_entropy_says_its_seed_and_promotion_keeps_the_taint() -> None:
+@pytest.mark.covers("M102")
+def test_seeded_entropy_says_its_seed_and_promotion_keeps_the_taint() -> None:
     graph = Graph()
     kept = route("kiln-7", "noise", "kept", schema=Schema.float())
     with graph.flow.ephemeral("kiln-7", "noise", "a", schema=Schema.float(), ttl_s=10.0, seed=7) as noise:
@@ -80,7 +83,8 @@ def test_m102_seeded_entropy_says_its_seed_and_promotion_keeps_the_taint() -> No
     assert graph.latest(kept) is not None
 
 
-def test_m102_an_ephemeral_route_is_private() -> None:
+@pytest.mark.covers("M102")
+def test_an_ephemeral_route_is_private() -> None:
     graph = Graph()
     reader = graph.access.principal("reader")
     graph.access.grant(reader, ">", Action.META_READ | Action.OWN)
@@ -129,7 +133,8 @@ class Limit(Middleware):
         return go(min(value, 100.0), {**envelope, "key": "limited"})
 
 
-def test_m116_hooks_run_around_publish_and_delivery_in_their_order() -> None:
+@pytest.mark.covers("M116")
+def test_hooks_run_around_publish_and_delivery_in_their_order() -> None:
     graph = Graph()
     notes: list[str] = []
     layer = Layer(graph, Recorder("a", notes), Recorder("b", notes))
@@ -149,7 +154,8 @@ def test_m116_hooks_run_around_publish_and_delivery_in_their_order() -> None:
     assert notes == ["a delivers 2", "b delivers 2", "got 2.0"]
 
 
-def test_m116_a_hook_may_change_or_refuse() -> None:
+@pytest.mark.covers("M116")
+def test_a_hook_may_change_or_refuse() -> None:
     graph = Graph()
     layer = Layer(graph, Limit())
     event = layer.publish(TEMPERATURE, 500.0)
@@ -159,7 +165,8 @@ def test_m116_a_hook_may_change_or_refuse() -> None:
     assert graph.flow.published(TEMPERATURE) == 1
 
 
-def test_m116_a_hook_that_raises_on_delivery_is_that_observers_failure() -> None:
+@pytest.mark.covers("M116")
+def test_a_hook_that_raises_on_delivery_is_that_observers_failure() -> None:
     class Breaks(Middleware):
         def deliver(self, event: Event[Any], go: Callable[[Event[Any]], Any]) -> Any:
             raise RuntimeError("broken hook")
@@ -176,14 +183,16 @@ def test_m116_a_hook_that_raises_on_delivery_is_that_observers_failure() -> None
     assert "behind Breaks" in failures[0][0]
 
 
-def test_m116_what_is_no_hook_is_refused() -> None:
+@pytest.mark.covers("M116")
+def test_what_is_no_hook_is_refused() -> None:
     with pytest.raises(WiringError):
         Layer(Graph())
     with pytest.raises(WiringError, match="not a Middleware"):
         Layer(Graph(), print)
 
 
-def test_m92_retention_by_count_bytes_age_and_none() -> None:
+@pytest.mark.covers("M92")
+def test_retention_by_count_bytes_age_and_none() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
 
@@ -211,7 +220,8 @@ def test_m92_retention_by_count_bytes_age_and_none() -> None:
     assert graph.latest(TEMPERATURE) is None
 
 
-def test_m128_the_catalog_lists_the_parts_that_are_there() -> None:
+@pytest.mark.covers("M128")
+def test_the_catalog_lists_the_parts_that_are_there() -> None:
     found = {part.name: part for part in parts()}
     assert (
         found["graph.capacitor"].needs[:2] == ("source", "demand")

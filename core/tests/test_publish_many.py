@@ -58,7 +58,8 @@ def published(r: Route[Any], values: Any) -> list[Any]:
         (BYTES, pa.array([b"", b"\0\xff"], pa.large_binary()), [b"", b"\0\xff"]),
     ],
 )
-def test_m8_arrays_of_scalars_become_events_in_order(r: Route[Any], values: Any, expected: list[Any]) -> None:
+@pytest.mark.covers("M8")
+def test_arrays_of_scalars_become_events_in_order(r: Route[Any], values: Any, expected: list[Any]) -> None:
     seen = published(r, values)
     assert seen == expected
     assert [type(value) for value in seen] == [type(value) for value in expected]

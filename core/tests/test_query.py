@@ -44,7 +44,8 @@ def rows(answer: Answer, kind: str) -> list[Any]:
     return [row for row in answer.rows if type(row).__name__ == kind]
 
 
-def test_m110_catalog_lists_routes_by_address() -> None:
+@pytest.mark.covers("M110")
+def test_catalog_lists_routes_by_address() -> None:
     answer = furnished().query("catalog")
     assert [row.route for row in rows(answer, "RouteRow")] == [COPY.text, DOUBLED.text, TEMPERATURE.text]
     (row,) = furnished().query(Catalog(prefix=TEMPERATURE.address)).rows
@@ -52,7 +53,8 @@ def test_m110_catalog_lists_routes_by_address() -> None:
     assert row.schema_id == TEMPERATURE.schema.id.hex()  # type: ignore[union-attr]
 
 
-def test_m101_describe_tells_everything_about_a_route() -> None:
+@pytest.mark.covers("M101")
+def test_describe_tells_everything_about_a_route() -> None:
     answer = furnished().query("describe", route=DOUBLED.text)
     (row,) = rows(answer, "RouteRow")
     assert row.schema == DOUBLED.schema.descriptor()
@@ -61,7 +63,8 @@ def test_m101_describe_tells_everything_about_a_route() -> None:
     assert [taint.taint for taint in rows(answer, "TaintRow")] == ["TIME_ESTIMATED"]
 
 
-def test_m16_topology_shows_every_role() -> None:
+@pytest.mark.covers("M16")
+def test_topology_shows_every_role() -> None:
     answer = furnished().query("topology")
     (operator,) = rows(answer, "OperatorRow")
     links = {(link.source, link.target) for link in rows(answer, "LinkRow")}
@@ -75,7 +78,8 @@ def test_m16_topology_shows_every_role() -> None:
     )
 
 
-def test_m11_m93_latest_and_replay_give_events_and_say_what_is_missing() -> None:
+@pytest.mark.covers("M11", "M93")
+def test_latest_and_replay_give_events_and_say_what_is_missing() -> None:
     graph = furnished()
     graph.flow.retain(TEMPERATURE, history=2)
     (row,) = graph.query(Latest(TEMPERATURE.text)).rows
@@ -89,7 +93,8 @@ def test_m11_m93_latest_and_replay_give_events_and_say_what_is_missing() -> None
     assert graph.replay(TEMPERATURE, since=1, until=1).missing == [(1, 1)]
 
 
-def test_m97_trace_walks_the_causes_once_each() -> None:
+@pytest.mark.covers("M97")
+def test_trace_walks_the_causes_once_each() -> None:
     graph = furnished()
     event = graph.latest(COPY)
     assert event is not None
@@ -103,7 +108,8 @@ def test_m97_trace_walks_the_causes_once_each() -> None:
     assert rows(graph.query(Trace(event.id)), "TraceRow")[-1].known is False
 
 
-def test_hs8_a_trace_of_ten_thousand_parents_is_bounded() -> None:
+@pytest.mark.covers("HS8")
+def test_a_trace_of_ten_thousand_parents_is_bounded() -> None:
     graph = Graph()
     graph.flow.retain(TEMPERATURE, history=20_000)
     graph.publish_many(TEMPERATURE, [float(i) for i in range(12_000)])
@@ -120,7 +126,8 @@ def test_hs8_a_trace_of_ten_thousand_parents_is_bounded() -> None:
     assert seen == 10_000
 
 
-def test_hs8_ten_thousand_parents_are_kept_as_64_ranges_and_the_event_says_so() -> None:
+@pytest.mark.covers("HS8")
+def test_ten_thousand_parents_are_kept_as_64_ranges_and_the_event_says_so() -> None:
     graph = Graph()
     parents = [event_id(n.to_bytes(8), b"incarnat", TEMPERATURE.tag, 5) for n in range(1, 10_001)]
     for count in (64, 65, 10_000):
@@ -132,7 +139,8 @@ def test_hs8_ten_thousand_parents_are_kept_as_64_ranges_and_the_event_says_so() 
 
 
 @pytest.mark.parametrize("length", [1, 2, 3, 50])
-def test_hs8_a_cycle_of_parents_is_told_once_each(length: int) -> None:
+@pytest.mark.covers("HS8")
+def test_a_cycle_of_parents_is_told_once_each(length: int) -> None:
     routes = [route("kiln-7", "thermal", f"r{n}", schema=Schema.float()) for n in range(length)]
     ids = [event_id(b"producer", b"incarnat", r.tag, 1) for r in routes]
     graph = Graph(producer=b"producer", incarnation=b"incarnat")
@@ -144,7 +152,8 @@ def test_hs8_a_cycle_of_parents_is_told_once_each(length: int) -> None:
     assert sorted(row.event for row in rows(answer, "TraceRow")) == sorted(ids)
 
 
-def test_hs8_parents_of_another_trace_give_their_event_a_trace_of_its_own() -> None:
+@pytest.mark.covers("HS8")
+def test_parents_of_another_trace_give_their_event_a_trace_of_its_own() -> None:
     graph = Graph()
     first = graph.publish(TEMPERATURE, 1.0)
     second = graph.publish(TEMPERATURE, 2.0)
@@ -158,7 +167,8 @@ def test_hs8_parents_of_another_trace_give_their_event_a_trace_of_its_own() -> N
     assert graph.publish(DOUBLED, 0.0, parents=[first.id, foreign]).trace == first.trace
 
 
-def test_m34_buffers_credit_taints_writers_and_payloads() -> None:
+@pytest.mark.covers("M34")
+def test_buffers_credit_taints_writers_and_payloads() -> None:
     graph = furnished()
     stream = graph.stream(TEMPERATURE, replay_latest=False)
     graph.publish(TEMPERATURE, 4.0)
@@ -173,7 +183,8 @@ def test_m34_buffers_credit_taints_writers_and_payloads() -> None:
     assert payload.payload == event.payload  # type: ignore[union-attr]
 
 
-def test_m80_validate_names_what_fails() -> None:
+@pytest.mark.covers("M80")
+def test_validate_names_what_fails() -> None:
     graph = Graph()
 
     def breaks(event: Event[float]) -> None:
@@ -189,7 +200,8 @@ def test_m80_validate_names_what_fails() -> None:
     assert any("broken" in problem.detail for problem in problems)
 
 
-def test_m73_shadow_is_answered_as_a_row() -> None:
+@pytest.mark.covers("M73")
+def test_shadow_is_answered_as_a_row() -> None:
     graph = Graph()
     binding = WriteBinding.logical("kiln-7", "heat", "power", schema=Schema.float("W"))
     with graph.writes.bind(binding):
@@ -283,7 +295,8 @@ def asked(
     return found
 
 
-def test_m110_a_request_on_the_route_is_answered_with_its_correlation() -> None:
+@pytest.mark.covers("M110")
+def test_a_request_on_the_route_is_answered_with_its_correlation() -> None:
     graph = furnished()
     with graph.serve_queries("kiln-7") as service:
         (answer,) = asked(graph, service.requests, service.responses, Catalog(), correlation="job-1")
@@ -301,7 +314,8 @@ def test_m110_a_request_on_the_route_is_answered_with_its_correlation() -> None:
     assert asked(graph, service.requests, service.responses, Catalog()) == []
 
 
-def test_m118_two_services_answer_their_own_requests() -> None:
+@pytest.mark.covers("M118")
+def test_two_services_answer_their_own_requests() -> None:
     graph = furnished()
     with graph.serve_queries("one") as one, graph.serve_queries("two") as two:
         assert len(asked(graph, one.requests, one.responses, Catalog())) == 1
@@ -426,7 +440,7 @@ def test_hostile_requests_on_the_route_do_no_harm(seed: int) -> None:
         command_of("\0", {})
 
 
-def test_s32_answers_are_filtered_by_grants() -> None:
+def test_answers_are_filtered_by_grants() -> None:
     graph = furnished()
     reader = graph.access.principal("reader")
     graph.access.grant(reader, TEMPERATURE, Action.META_READ)

@@ -22,7 +22,8 @@ def outputs(net: Network, *ports: str) -> list[list[Any]]:
         return [[event.value for event in stream.blocking(0)] for stream in streams]
 
 
-def test_r32_an_export_of_20_actors_runs_after_import(tmp_path: Path) -> None:
+@pytest.mark.covers("R32")
+def test_an_export_of_20_actors_runs_after_import(tmp_path: Path) -> None:
     net = Network.from_reflow(KILN)
     assert len(json.loads(KILN)["processes"]) == 20
     assert {
@@ -42,13 +43,15 @@ def test_r32_an_export_of_20_actors_runs_after_import(tmp_path: Path) -> None:
         assert faulty == [{"value": {"celsius": -273}, "index": 0}]
 
 
-def test_r42_every_template_has_its_component_and_a_case() -> None:
+@pytest.mark.covers("R42")
+def test_every_template_has_its_component_and_a_case() -> None:
     assert sorted(one.template for one in COMPONENTS.values()) == sorted(info.name for info in templates())
     assert {case[0] for case in CASES} == set(COMPONENTS)
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case[0] for case in CASES])
-def test_r32_a_component_keeps_its_meaning(case: Any) -> None:
+@pytest.mark.covers("R32")
+def test_a_component_keeps_its_meaning(case: Any) -> None:
     net = Network.from_reflow(single(*case[:4]))
     assert not [change for change in net.import_report if "without effect" in change]
     if case[4] is not None:
@@ -69,12 +72,14 @@ def test_r32_a_component_keeps_its_meaning(case: Any) -> None:
         ("Error", "no", "no"),
     ],
 )
-def test_r16_tagged_values_become_plain_values(tag: str, data: Any, value: Any) -> None:
+@pytest.mark.covers("R16")
+def test_tagged_values_become_plain_values(tag: str, data: Any, value: Any) -> None:
     net = Network.from_reflow(single("passthrough", {}, {"input": {"type": tag, "data": data}}, "output"))
     assert repr(outputs(net, "result")) == repr([[value]])
 
 
-def test_r32_what_has_no_equivalent_is_listed_or_becomes_a_placeholder(tmp_path: Path) -> None:
+@pytest.mark.covers("R32")
+def test_what_has_no_equivalent_is_listed_or_becomes_a_placeholder(tmp_path: Path) -> None:
     script = {"dataOperations": [{"operations": [{"type": "filter", "filterExpression": "item.a > 1"}]}]}
     processes = {"a": ("tpl_audio_gain", {}), "b": ("tpl_data_operations", script), "c": ("tpl_map", {})}
     text = export(processes, [("a stream", "b data"), ("c other", "a stream")], {"a stream": 1})
@@ -93,7 +98,8 @@ def half(number: int) -> int:
     return number // 2
 
 
-def test_r32_own_actors_cycles_names_and_case() -> None:
+@pytest.mark.covers("R32")
+def test_own_actors_cycles_names_and_case() -> None:
     more = ("tpl_if_branch", {"condition_type": "greater_than", "value": 1})
     given: Any = (
         {"g/n": ("mine", {}), "g.n": more},
@@ -107,7 +113,8 @@ def test_r32_own_actors_cycles_names_and_case() -> None:
         Network.from_reflow(export(*given, caseSensitive=True), actors={"mine": half})
 
 
-def test_r32_values_of_different_types_can_meet_at_one_port() -> None:
+@pytest.mark.covers("R32")
+def test_values_of_different_types_can_meet_at_one_port() -> None:
     processes = {
         "a": ("tpl_split", {}),
         "b": ("tpl_regex_matcher", {"pattern": "x"}),
@@ -119,7 +126,8 @@ def test_r32_values_of_different_types_can_meet_at_one_port() -> None:
     assert sorted(map(repr, *outputs(Network.from_reflow(text), "c.out"))) == ["2", "True"]
 
 
-def test_r32_an_error_port_gets_the_reason_of_every_failure(tmp_path: Path) -> None:
+@pytest.mark.covers("R32")
+def test_an_error_port_gets_the_reason_of_every_failure(tmp_path: Path) -> None:
     for text, port, reason in (
         (single("json_parser", {}, {}, "error"), "n.in", "not valid JSON"),
         (

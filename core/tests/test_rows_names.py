@@ -32,7 +32,8 @@ double = route("demo", "numbers", "double", schema=Schema.int())
 square = route("demo", "numbers", "square", schema=Schema.int())
 
 
-def test_m1_a_route_is_a_frozen_value_and_dots_do_not_make_two_names_one() -> None:
+@pytest.mark.covers("M1")
+def test_a_route_is_a_frozen_value_and_dots_do_not_make_two_names_one() -> None:
     one = route("a", "b.c", "d", schema=celsius)
     two = route("a.b", "c", "d", schema=celsius)
     assert one != two
@@ -47,7 +48,8 @@ def test_m1_a_route_is_a_frozen_value_and_dots_do_not_make_two_names_one() -> No
             route("a", blank, "d", schema=celsius)
 
 
-def test_m3_the_routes_of_one_device_come_from_one_place() -> None:
+@pytest.mark.covers("M3")
+def test_the_routes_of_one_device_come_from_one_place() -> None:
     kiln = logical_routes("kiln-7", "thermal")
     assert kiln.read_state("temperature", schema=celsius) == temperature
     assert kiln.read_event("door", schema=celsius).address == "read.logical.kiln-7.thermal.door.event"
@@ -57,7 +59,8 @@ def test_m3_the_routes_of_one_device_come_from_one_place() -> None:
         logical_routes("kiln-7", "")
 
 
-def test_m4_a_further_stream_keeps_everything_but_name_and_schema() -> None:
+@pytest.mark.covers("M4")
+def test_a_further_stream_keeps_everything_but_name_and_schema() -> None:
     base = route("a", "b", "c", schema=celsius, plane="write", variant="request", secrecy="none")
     further = base.derivative_route("d.e", schema=Schema.str())
     assert further.address == "write.logical.a.b.d_2ee.request"
@@ -79,12 +82,14 @@ def test_m4_a_further_stream_keeps_everything_but_name_and_schema() -> None:
     ],
     ids=str,
 )
-def test_m5_what_does_not_fit_is_refused_when_the_route_is_made(wrong: dict[str, str]) -> None:
+@pytest.mark.covers("M5")
+def test_what_does_not_fit_is_refused_when_the_route_is_made(wrong: dict[str, str]) -> None:
     with pytest.raises(WiringError):
         route("a", "b", "c", schema=celsius, **wrong)  # type: ignore[arg-type]
 
 
-def test_m9_try_publish_never_waits_and_uses_no_number_when_it_cannot() -> None:
+@pytest.mark.covers("M9")
+def test_try_publish_never_waits_and_uses_no_number_when_it_cannot() -> None:
     graph = Graph()
     inside = threading.Event()
     leave = threading.Event()
@@ -109,7 +114,8 @@ def test_m9_try_publish_never_waits_and_uses_no_number_when_it_cannot() -> None:
     assert graph.try_publish(double, 7).seq == accepted + 1
 
 
-def test_m10_every_field_of_the_envelope_can_be_written_and_read() -> None:
+@pytest.mark.covers("M10")
+def test_every_field_of_the_envelope_can_be_written_and_read() -> None:
     clock = ManualClock(5_000)
     graph = Graph(name="demo", clock=clock)
     cause = graph.publish(count, 0)
@@ -146,7 +152,8 @@ def test_m10_every_field_of_the_envelope_can_be_written_and_read() -> None:
     assert event.payload == (1).to_bytes(8, "little")
 
 
-def test_m12_observers_are_isolated_and_end_when_asked() -> None:
+@pytest.mark.covers("M12")
+def test_observers_are_isolated_and_end_when_asked() -> None:
     graph = Graph()
     seen: list[int] = []
 
@@ -166,7 +173,8 @@ def test_m12_observers_are_isolated_and_end_when_asked() -> None:
     assert graph.latest(count).value == 3  # type: ignore[union-attr]
 
 
-def test_m13_a_pipeline_makes_one_event_for_each_result() -> None:
+@pytest.mark.covers("M13")
+def test_a_pipeline_makes_one_event_for_each_result() -> None:
     graph = Graph()
     graph.pipe(count).map(lambda v: v * 2).into(double)
     got: list[int] = []
@@ -177,7 +185,8 @@ def test_m13_a_pipeline_makes_one_event_for_each_result() -> None:
     assert graph.flow.published(double) == 5
 
 
-async def test_m14_any_source_feeds_a_route_and_its_error_reaches_the_caller() -> None:
+@pytest.mark.covers("M14")
+async def test_any_source_feeds_a_route_and_its_error_reaches_the_caller() -> None:
     graph = Graph()
 
     def readings() -> Iterator[Any]:
@@ -202,7 +211,8 @@ async def test_m14_any_source_feeds_a_route_and_its_error_reaches_the_caller() -
     assert graph.latest(count).value == 8  # type: ignore[union-attr]
 
 
-def test_m15_connections_forward_any_number_of_hops_and_end() -> None:
+@pytest.mark.covers("M15")
+def test_connections_forward_any_number_of_hops_and_end() -> None:
     graph = Graph()
     first = graph.connect(count, double)
     graph.connect(double, square)
@@ -218,7 +228,8 @@ def test_m15_connections_forward_any_number_of_hops_and_end() -> None:
     assert graph.flow.published(square) == 1
 
 
-def test_m16_m17_a_part_knows_its_routes_and_ends_as_one() -> None:
+@pytest.mark.covers("M16", "M17")
+def test_a_part_knows_its_routes_and_ends_as_one() -> None:
     graph = Graph()
     with graph.part("numbers") as numbers:
         graph.pipe(count).map(lambda v: v * 2).into(double)
@@ -243,7 +254,8 @@ def test_m16_m17_a_part_knows_its_routes_and_ends_as_one() -> None:
     assert [row.kind for row in graph.flow.edges()] == ["observer"]
 
 
-def test_m17_a_part_whose_building_fails_leaves_nothing_behind() -> None:
+@pytest.mark.covers("M17")
+def test_a_part_whose_building_fails_leaves_nothing_behind() -> None:
     graph = Graph()
     with pytest.raises(SchemaMismatch), graph.part("half"):
         graph.connect(count, double)
@@ -253,7 +265,8 @@ def test_m17_a_part_whose_building_fails_leaves_nothing_behind() -> None:
         graph.part("a/b")
 
 
-async def test_m18_an_observer_runs_in_the_turn_in_a_thread_of_its_own_or_in_the_loop() -> None:
+@pytest.mark.covers("M18")
+async def test_an_observer_runs_in_the_turn_in_a_thread_of_its_own_or_in_the_loop() -> None:
     graph = Graph()
     where: dict[str, threading.Thread] = {}
     thread_done = threading.Event()
@@ -276,7 +289,8 @@ async def test_m18_an_observer_runs_in_the_turn_in_a_thread_of_its_own_or_in_the
     assert where["queue"] is not threading.current_thread()
 
 
-def test_m19_publishing_on_the_same_route_inside_its_observer_is_no_recursion() -> None:
+@pytest.mark.covers("M19")
+def test_publishing_on_the_same_route_inside_its_observer_is_no_recursion() -> None:
     graph = Graph()
     depth = [0]
     deepest = [0]

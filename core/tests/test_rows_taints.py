@@ -89,7 +89,8 @@ def chain(graph: Graph, hop: str) -> list[Route[float]]:
 
 
 @pytest.mark.parametrize("hop", sorted(HOPS))
-def test_m94_taints_of_every_domain_go_through_three_hops_of_every_kind(hop: str) -> None:
+@pytest.mark.covers("M94")
+def test_taints_of_every_domain_go_through_three_hops_of_every_kind(hop: str) -> None:
     for taint in WORST:
         graph = Graph(clock=ManualClock(1_000_000))
         routes = chain(graph, hop)
@@ -100,7 +101,8 @@ def test_m94_taints_of_every_domain_go_through_three_hops_of_every_kind(hop: str
         assert (taint in made.taints) != (hop == "dedupe" and taint == Taint.DELIVERY_DUPLICATED)
 
 
-def test_m94_a_value_that_means_nothing_is_wrong_vanishes_beside_a_worse_one() -> None:
+@pytest.mark.covers("M94")
+def test_a_value_that_means_nothing_is_wrong_vanishes_beside_a_worse_one() -> None:
     graph = Graph()
     graph.join_latest(IN, OTHER, combine=value[0] + value[1]).into(OUT)
     graph.publish(IN, 1.0, taints=[Taint.TIME_PERFECT, Taint.TRUST_VERIFIED])
@@ -119,7 +121,8 @@ def told_by(graph: Graph, made: Event[Any]) -> Route[Any]:
 
 
 @pytest.mark.parametrize("hop", sorted(HOPS))
-def test_m97_every_hop_of_every_kind_names_its_causes_in_one_trace(hop: str) -> None:
+@pytest.mark.covers("M97")
+def test_every_hop_of_every_kind_names_its_causes_in_one_trace(hop: str) -> None:
     graph = Graph(clock=ManualClock(1_000_000))
     routes = chain(graph, hop)
     sent = graph.publish(IN, 1.0, correlation="job-7")
@@ -141,7 +144,8 @@ def test_m97_every_hop_of_every_kind_names_its_causes_in_one_trace(hop: str) -> 
         cause = made.id
 
 
-def test_m97_publishing_in_an_observer_with_the_event_as_parent_goes_on_in_its_trace() -> None:
+@pytest.mark.covers("M97")
+def test_publishing_in_an_observer_with_the_event_as_parent_goes_on_in_its_trace() -> None:
     graph = Graph()
     graph.observe(IN, lambda event: graph.publish(OUT, event.value, parents=[event]))
     sent = graph.publish(IN, 1.0)
@@ -150,7 +154,8 @@ def test_m97_publishing_in_an_observer_with_the_event_as_parent_goes_on_in_its_t
     assert (made.trace, made.causality, made.parents) == (sent.trace, sent.id, [sent.id])
 
 
-def test_m97_lineage_goes_with_its_event() -> None:
+@pytest.mark.covers("M97")
+def test_lineage_goes_with_its_event() -> None:
     graph = Graph()
     graph.flow.retain(IN, history=2)
     first = graph.publish(IN, 1.0)
@@ -159,7 +164,8 @@ def test_m97_lineage_goes_with_its_event() -> None:
     assert graph.lineage(first.id) is None
 
 
-def test_m97_a_parent_that_is_gone_or_waits_deep_in_the_queue_is_found_or_not_at_once() -> None:
+@pytest.mark.covers("M97")
+def test_a_parent_that_is_gone_or_waits_deep_in_the_queue_is_found_or_not_at_once() -> None:
     graph = Graph()
     tainted: list[str] = []
     found: list[list[str]] = []
@@ -185,7 +191,8 @@ def test_m97_a_parent_that_is_gone_or_waits_deep_in_the_queue_is_found_or_not_at
     assert (late.taints, late.parents) == ([], tainted)
 
 
-def test_m98_the_audit_of_a_route_counts_each_act_and_names_writers_readers_and_repairs() -> None:
+@pytest.mark.covers("M98")
+def test_the_audit_of_a_route_counts_each_act_and_names_writers_readers_and_repairs() -> None:
     graph = Graph()
     principal = graph.access.principal("writer")
     graph.access.grant(principal, IN, Action.META_READ | Action.PAYLOAD_OPEN | Action.OWN)
@@ -215,7 +222,8 @@ def test_m98_the_audit_of_a_route_counts_each_act_and_names_writers_readers_and_
     assert list(graph.access.entries(since=len(entries))) == entries[-1:]
 
 
-def test_m98_a_route_of_a_binding_names_its_request() -> None:
+@pytest.mark.covers("M98")
+def test_a_route_of_a_binding_names_its_request() -> None:
     graph = Graph()
     binding = WriteBinding.logical("rows", "taints", "set", schema=Schema.float())
     graph.writes.bind(binding)

@@ -58,7 +58,7 @@ BATCHES = st.lists(
 @pytest.mark.parametrize("ordered", [True, False], ids=["ordered", "disordered"])
 @settings(max_examples=25, deadline=None)
 @given(batches=BATCHES, keyed=st.booleans(), history=st.sampled_from([10_000, 2]))
-def test_s2_a_run_gives_what_its_events_give_one_at_a_time(
+def test_a_run_gives_what_its_events_give_one_at_a_time(
     plan: Plan, ordered: bool, batches: list[list[tuple[float, int]]], keyed: bool, history: int
 ) -> None:
     # Functions that keep state of their own are made for each graph by the plan.
@@ -83,7 +83,7 @@ def test_s2_a_run_gives_what_its_events_give_one_at_a_time(
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
-def test_s3_transcripts_of_runs_are_those_of_single_events(plan: Plan) -> None:
+def test_transcripts_of_runs_are_those_of_single_events(plan: Plan) -> None:
     transcripts = []
     for at_once in (False, True):
         graph, clock = wired(plan, recorded=True)
@@ -95,7 +95,7 @@ def test_s3_transcripts_of_runs_are_those_of_single_events(plan: Plan) -> None:
 
 @pytest.mark.parametrize("plan", [expressions, rolling, lookup, lambdas, sliding])
 @pytest.mark.parametrize("roots", [3, 0])
-def test_s30_of_a_run_the_same_events_are_sampled_as_of_single_ones(plan: Plan, roots: int) -> None:
+def test_of_a_run_the_same_events_are_sampled_as_of_single_ones(plan: Plan, roots: int) -> None:
     found: list[Any] = []
     for at_once in (False, True):
         graph, clock = wired(plan)
@@ -115,7 +115,7 @@ def test_s30_of_a_run_the_same_events_are_sampled_as_of_single_ones(plan: Plan, 
 
 
 @pytest.mark.parametrize("plan", [expressions, two_nodes, forward, sliding, other_windows])
-def test_s4_observers_of_a_run_are_called_in_the_order_of_its_elements(plan: Plan) -> None:
+def test_observers_of_a_run_are_called_in_the_order_of_its_elements(plan: Plan) -> None:
     found: list[list[Any]] = []
     for at_once in (False, True):
         graph, clock = wired(plan)
@@ -184,7 +184,7 @@ def test_times_come_as_a_buffer() -> None:
 
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
 @pytest.mark.parametrize("history", [10_000, 2])
-def test_s2_a_batch_from_elsewhere_gives_what_its_events_give_one_at_a_time(plan: Plan, history: int) -> None:
+def test_a_batch_from_elsewhere_gives_what_its_events_give_one_at_a_time(plan: Plan, history: int) -> None:
     edge = Graph(name="edge", clock=LogClock(), seed=4)
     tap = edge.links.tap(IN, capacity=10_000)
     found: list[Any] = []

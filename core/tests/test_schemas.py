@@ -90,7 +90,8 @@ VALUES: list[tuple[Schema[Any], Any]] = [
 
 
 @pytest.mark.parametrize(("schema", "value"), VALUES, ids=lambda item: getattr(item, "name", ""))
-def test_m6_values_of_every_family_come_back(schema: Schema[Any], value: Any) -> None:
+@pytest.mark.covers("M6")
+def test_values_of_every_family_come_back(schema: Schema[Any], value: Any) -> None:
     graph = Graph()
     r = route("o", "f", "s", schema=schema)
     graph.publish(r, value)
@@ -102,7 +103,8 @@ def test_m6_values_of_every_family_come_back(schema: Schema[Any], value: Any) ->
 
 
 @pytest.mark.parametrize(("schema", "value"), VALUES, ids=lambda item: getattr(item, "name", ""))
-def test_m6_a_descriptor_makes_a_schema_of_the_same_identity(schema: Schema[Any], value: Any) -> None:
+@pytest.mark.covers("M6")
+def test_a_descriptor_makes_a_schema_of_the_same_identity(schema: Schema[Any], value: Any) -> None:
     descriptor = msgspec.json.decode(msgspec.json.encode(schema.descriptor()))
     again = Schema.from_descriptor(descriptor)
     assert again.id == schema.id

@@ -70,7 +70,8 @@ def failing(times: int, value: float) -> Callable[[], float]:
     return read
 
 
-def test_m125_a_read_that_fails_is_tried_again_with_growing_delays() -> None:
+@pytest.mark.covers("M125")
+def test_a_read_that_fails_is_tried_again_with_growing_delays() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     source = LocalSensorSource(graph, temperature, failing(2, 871.5), retry=Retry(2), clock=clock)
@@ -79,7 +80,8 @@ def test_m125_a_read_that_fails_is_tried_again_with_growing_delays() -> None:
     assert clock.now()[1] == 300_000_000
 
 
-def test_m125_a_read_that_goes_on_failing_raises_and_publishes_nothing() -> None:
+@pytest.mark.covers("M125")
+def test_a_read_that_goes_on_failing_raises_and_publishes_nothing() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     source = LocalSensorSource(graph, temperature, failing(9, 1.0), clock=clock)
@@ -89,7 +91,8 @@ def test_m125_a_read_that_goes_on_failing_raises_and_publishes_nothing() -> None
     assert source.failures == 3
 
 
-def test_m125_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> None:
+@pytest.mark.covers("M125")
+def test_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> None:
     assert [Retry(4, 1.0, 3.0, 4.0).pause(attempt) for attempt in range(1, 5)] == [1.0, 3.0, 4.0, 4.0]
     for bad in ({"times": -1}, {"backoff": -1.0}, {"factor": 0.5}):
         with pytest.raises(WiringError):
@@ -104,7 +107,8 @@ def test_m125_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> Non
     assert loop.failures == 0
 
 
-def test_m125_health_waits_is_ok_goes_stale_and_recovers() -> None:
+@pytest.mark.covers("M125")
+def test_health_waits_is_ok_goes_stale_and_recovers() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     seen: list[str] = []
@@ -122,7 +126,8 @@ def test_m125_health_waits_is_ok_goes_stale_and_recovers() -> None:
     assert seen == ["waiting", "ok", "stale", "ok"]
 
 
-def test_m125_a_sensor_that_never_spoke_becomes_stale_and_a_wall_clock_jump_changes_nothing() -> None:
+@pytest.mark.covers("M125")
+def test_a_sensor_that_never_spoke_becomes_stale_and_a_wall_clock_jump_changes_nothing() -> None:
     clock = ManualClock()
     watchdog = SensorHealthWatchdog(Graph(clock=clock), health, stale_after_s=2.0, clock=clock)
     clock.set_wall(10**18)
@@ -131,7 +136,8 @@ def test_m125_a_sensor_that_never_spoke_becomes_stale_and_a_wall_clock_jump_chan
     assert watchdog.check() == "stale"
 
 
-def test_m125_a_run_loop_steps_in_its_rhythm_survives_failures_and_stops() -> None:
+@pytest.mark.covers("M125")
+def test_a_run_loop_steps_in_its_rhythm_survives_failures_and_stops() -> None:
     five = threading.Event()
     calls: list[int] = []
 
@@ -152,7 +158,8 @@ def test_m125_a_run_loop_steps_in_its_rhythm_survives_failures_and_stops() -> No
         ManagedRunLoop(step, 0.0)
 
 
-def test_m125_a_slow_step_skips_beats_and_never_overlaps() -> None:
+@pytest.mark.covers("M125")
+def test_a_slow_step_skips_beats_and_never_overlaps() -> None:
     running = threading.Lock()
     overlaps = [0]
     done = threading.Event()
@@ -174,7 +181,8 @@ def test_m125_a_slow_step_skips_beats_and_never_overlaps() -> None:
     assert loop.skipped > 0
 
 
-def test_m125_a_detection_has_its_sample_as_parent_and_a_raising_one_is_isolated() -> None:
+@pytest.mark.covers("M125")
+def test_a_detection_has_its_sample_as_parent_and_a_raising_one_is_isolated() -> None:
     graph = Graph()
     alarm = route("kiln-7", "thermal", "alarm", schema=Schema.str())
 
@@ -196,7 +204,8 @@ def test_m125_a_detection_has_its_sample_as_parent_and_a_raising_one_is_isolated
     assert graph.latest(alarm) == found or graph.latest(alarm).value == found.value  # type: ignore[union-attr]
 
 
-def test_m125_rings_buffers_and_counters_lose_nothing_uncounted() -> None:
+@pytest.mark.covers("M125")
+def test_rings_buffers_and_counters_lose_nothing_uncounted() -> None:
     ring: BoundedRingBuffer[int] = BoundedRingBuffer(2)
     assert [ring.push(number) for number in (1, 2, 3)] == [None, None, 1]
     assert (ring.overwritten, ring.snapshot(), len(ring)) == (1, [2, 3], 2)
@@ -214,7 +223,8 @@ def test_m125_rings_buffers_and_counters_lose_nothing_uncounted() -> None:
         counter.see(256)
 
 
-def test_m125_filters_pass_changes_and_crossings() -> None:
+@pytest.mark.covers("M125")
+def test_filters_pass_changes_and_crossings() -> None:
     change = ChangeFilter(by=1.0)
     assert [change(v) for v in (1.0, 1.5, 2.0, float("nan"), 1.4, 0.9)] == [
         True,
@@ -233,7 +243,8 @@ def test_m125_filters_pass_changes_and_crossings() -> None:
 @given(
     st.lists(st.binary(max_size=30).filter(lambda m: b"\r\n" not in m and not m.endswith(b"\r"))), st.data()
 )
-def test_m125_delimited_messages_come_out_however_the_bytes_are_cut(messages: list[bytes], data: Any) -> None:
+@pytest.mark.covers("M125")
+def test_delimited_messages_come_out_however_the_bytes_are_cut(messages: list[bytes], data: Any) -> None:
     framer = DelimitedMessageBuffer(b"\r\n", max_bytes=30)
     line = b"".join(message + b"\r\n" for message in messages)
     out: list[bytes] = []
@@ -245,7 +256,8 @@ def test_m125_delimited_messages_come_out_however_the_bytes_are_cut(messages: li
     assert framer.oversize == 0
 
 
-def test_m125_an_endless_message_takes_no_memory_and_the_next_one_comes() -> None:
+@pytest.mark.covers("M125")
+def test_an_endless_message_takes_no_memory_and_the_next_one_comes() -> None:
     framer = DelimitedMessageBuffer(b"\n", max_bytes=16)
     for _ in range(100):
         assert framer.feed(b"x" * 1000) == []
@@ -254,12 +266,14 @@ def test_m125_an_endless_message_takes_no_memory_and_the_next_one_comes() -> Non
     assert framer.oversize == 1
 
 
-def test_m125_the_checksum_is_the_one_it_says() -> None:
+@pytest.mark.covers("M125")
+def test_the_checksum_is_the_one_it_says() -> None:
     assert crc16(b"123456789") == 0x29B1
 
 
 @given(st.lists(st.tuples(st.binary(max_size=20), st.binary(max_size=20))), st.data())
-def test_m125_frames_come_out_of_garbage_however_the_bytes_are_cut(
+@pytest.mark.covers("M125")
+def test_frames_come_out_of_garbage_however_the_bytes_are_cut(
     pairs: list[tuple[bytes, bytes]], data: Any
 ) -> None:
     framer = FrameAssembler(max_bytes=64)
@@ -274,7 +288,8 @@ def test_m125_frames_come_out_of_garbage_however_the_bytes_are_cut(
 
 
 @given(st.binary(max_size=300))
-def test_m125_any_bytes_are_survived_and_a_good_frame_behind_them_is_found(noise: bytes) -> None:
+@pytest.mark.covers("M125")
+def test_any_bytes_are_survived_and_a_good_frame_behind_them_is_found(noise: bytes) -> None:
     framer = FrameAssembler(max_bytes=64)
     framer.feed(noise)
     # What the noise began may swallow bytes; a frame's worth of zeros ends it.
@@ -282,7 +297,8 @@ def test_m125_any_bytes_are_survived_and_a_good_frame_behind_them_is_found(noise
     assert framer.feed(framer.frame(b"good"))[-1:] == [b"good"]
 
 
-def test_m125_a_damaged_frame_is_counted_and_costs_only_itself() -> None:
+@pytest.mark.covers("M125")
+def test_a_damaged_frame_is_counted_and_costs_only_itself() -> None:
     framer = FrameAssembler()
     bad = bytearray(framer.frame(b"first"))
     bad[5] ^= 1
@@ -295,7 +311,8 @@ class Reading:
     celsius: float
 
 
-def test_m125_a_serial_line_publishes_what_decodes_and_takes_commands() -> None:
+@pytest.mark.covers("M125")
+def test_a_serial_line_publishes_what_decodes_and_takes_commands() -> None:
     ours, device = os.openpty()
     tty.setraw(ours)
     tty.setraw(device)
@@ -330,7 +347,8 @@ def test_m125_a_serial_line_publishes_what_decodes_and_takes_commands() -> None:
         os.close(ours)
 
 
-def test_m125_a_device_that_hangs_up_ends_the_line_and_says_so() -> None:
+@pytest.mark.covers("M125")
+def test_a_device_that_hangs_up_ends_the_line_and_says_so() -> None:
     read_end, write_end = os.pipe()
     graph = Graph()
     with PeripheralAdapter(
@@ -349,7 +367,8 @@ def scalar(graph: Graph, clock: ManualClock, count: int, gap_s: float) -> None:
         graph.publish(temperature, float(number))
 
 
-def test_m126_a_device_within_its_profile_passes_every_check() -> None:
+@pytest.mark.covers("M126")
+def test_a_device_within_its_profile_passes_every_check() -> None:
     clock = ManualClock(10**18)
     graph = Graph(clock=clock)
     findings = EmbeddedDeviceProfile.scalar_sensor().inspect(
@@ -359,7 +378,8 @@ def test_m126_a_device_within_its_profile_passes_every_check() -> None:
     assert {finding.check for finding in findings} >= {"rate", "inline payload", "sequence", "retention"}
 
 
-def test_m126_what_a_device_really_does_is_measured() -> None:
+@pytest.mark.covers("M126")
+def test_what_a_device_really_does_is_measured() -> None:
     clock = ManualClock(10**18)
     graph = Graph(clock=clock)
     blob = route("cam-1", "vision", "frame", schema=Schema.bytes())
@@ -381,7 +401,8 @@ def test_m126_what_a_device_really_does_is_measured() -> None:
     assert "FAIL" in str(failed["rate"])
 
 
-def test_m126_too_few_events_are_no_proof() -> None:
+@pytest.mark.covers("M126")
+def test_too_few_events_are_no_proof() -> None:
     graph = Graph()
     with pytest.raises(WiringError, match="too few"):
         EmbeddedDeviceProfile.scalar_sensor().inspect(graph, temperature, lambda: None)

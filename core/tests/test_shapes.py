@@ -32,7 +32,8 @@ def collect(graph: Graph, r: Route[Any]) -> list[Any]:
     return got
 
 
-def test_m115_scatter_gives_each_event_to_one_sink_and_a_key_always_to_the_same() -> None:
+@pytest.mark.covers("M115")
+def test_scatter_gives_each_event_to_one_sink_and_a_key_always_to_the_same() -> None:
     graph = Graph()
     sinks = routes("way", 4)
     with graph.shapes.scatter(source, sinks) as operator:
@@ -49,7 +50,8 @@ def test_m115_scatter_gives_each_event_to_one_sink_and_a_key_always_to_the_same(
         assert operator.describe().failed == 1
 
 
-def test_m115_the_place_of_a_key_is_the_same_everywhere_and_for_ever() -> None:
+@pytest.mark.covers("M115")
+def test_the_place_of_a_key_is_the_same_everywhere_and_for_ever() -> None:
     graph = Graph()
     sinks = routes("way", 7)
     graph.shapes.scatter(source, sinks)
@@ -64,7 +66,8 @@ def test_m115_the_place_of_a_key_is_the_same_everywhere_and_for_ever() -> None:
     assert found.get("", 0xCBF29CE484222325 % 7) == 0xCBF29CE484222325 % 7
 
 
-def test_m115_scatter_by_a_function_by_value_and_in_turns() -> None:
+@pytest.mark.covers("M115")
+def test_scatter_by_a_function_by_value_and_in_turns() -> None:
     graph = Graph()
     sinks = routes("way", 3)
     got = [collect(graph, r) for r in sinks]
@@ -83,7 +86,8 @@ def test_m115_scatter_by_a_function_by_value_and_in_turns() -> None:
     assert sorted(values.count("same") for values in got) == [0, 0, 2]
 
 
-def test_m115_broadcast_copies_to_all_or_installs_nothing() -> None:
+@pytest.mark.covers("M115")
+def test_broadcast_copies_to_all_or_installs_nothing() -> None:
     graph = Graph()
     sinks = routes("copy", 3)
     graph.shapes.broadcast(source, sinks)
@@ -100,7 +104,8 @@ def test_m115_broadcast_copies_to_all_or_installs_nothing() -> None:
     assert len(graph.flow.edges()) == before
 
 
-def test_m115_a_tee_never_holds_up_the_main_flow() -> None:
+@pytest.mark.covers("M115")
+def test_a_tee_never_holds_up_the_main_flow() -> None:
     graph = Graph()
     inside = threading.Event()
     leave = threading.Event()
@@ -122,7 +127,8 @@ def test_m115_a_tee_never_holds_up_the_main_flow() -> None:
         side.close()
 
 
-def test_m115_fan_in_by_time_orders_over_sources_and_late_events_are_counted() -> None:
+@pytest.mark.covers("M115")
+def test_fan_in_by_time_orders_over_sources_and_late_events_are_counted() -> None:
     graph = Graph(clock=ManualClock(100 * S))
     ins = routes("in", 2)
     operator = graph.shapes.fan_in(ins, sink, order="timestamp", wait=10.0, late=late)
@@ -137,7 +143,8 @@ def test_m115_fan_in_by_time_orders_over_sources_and_late_events_are_counted() -
     assert operator.counters.pending == 1
 
 
-def test_m115_a_silent_source_is_waited_for_no_longer_than_the_skew() -> None:
+@pytest.mark.covers("M115")
+def test_a_silent_source_is_waited_for_no_longer_than_the_skew() -> None:
     clock = ManualClock(100 * S)
     graph = Graph(clock=clock)
     ins = routes("in", 2)
@@ -152,7 +159,8 @@ def test_m115_a_silent_source_is_waited_for_no_longer_than_the_skew() -> None:
     assert got == ["a", "b", "c"]
 
 
-def test_m115_over_its_budget_the_oldest_goes_early_and_is_tainted() -> None:
+@pytest.mark.covers("M115")
+def test_over_its_budget_the_oldest_goes_early_and_is_tainted() -> None:
     graph = Graph(clock=ManualClock(100 * S))
     ins = routes("in", 2)
     graph.shapes.fan_in(ins, sink, order="timestamp", wait=10.0, budget=2)
@@ -164,9 +172,8 @@ def test_m115_over_its_budget_the_oldest_goes_early_and_is_tainted() -> None:
 
 
 @given(st.lists(st.lists(st.integers(0, 50), max_size=8).map(sorted), min_size=1, max_size=4), st.randoms())
-def test_m115_a_merge_of_ordered_sources_is_their_sorted_union(
-    times: list[list[int]], rnd: random.Random
-) -> None:
+@pytest.mark.covers("M115")
+def test_a_merge_of_ordered_sources_is_their_sorted_union(times: list[list[int]], rnd: random.Random) -> None:
     clock = ManualClock(100 * S)
     graph = Graph(clock=clock)
     ins = routes("in", len(times))
@@ -186,7 +193,8 @@ def test_m115_a_merge_of_ordered_sources_is_their_sorted_union(
     assert got == [*sorted(at for source in times for at in source), 1000, 1001]
 
 
-def test_m115_fan_in_by_priority_partition_and_unsafely() -> None:
+@pytest.mark.covers("M115")
+def test_fan_in_by_priority_partition_and_unsafely() -> None:
     clock = ManualClock(100 * S)
     ins = routes("in", 2)
     graph = Graph(clock=clock)
@@ -222,7 +230,8 @@ def test_m115_fan_in_by_priority_partition_and_unsafely() -> None:
         graph.shapes.fan_in(ins, late, order="banana")  # type: ignore[arg-type]
 
 
-def test_m115_a_quorum_counts_distinct_members_and_ends_once() -> None:
+@pytest.mark.covers("M115")
+def test_a_quorum_counts_distinct_members_and_ends_once() -> None:
     graph = Graph(clock=ManualClock(100 * S))
     members = routes("member", 3)
     operator = graph.shapes.quorum(members, sink, threshold=2, timeout=5.0, timed_out=timed_out)
@@ -242,7 +251,8 @@ def test_m115_a_quorum_counts_distinct_members_and_ends_once() -> None:
     assert (counters.offered, counters.delivered, counters.pending) == (5, 5, 0)
 
 
-def test_m115_a_proposal_without_enough_votes_times_out_and_may_not_come_back_before() -> None:
+@pytest.mark.covers("M115")
+def test_a_proposal_without_enough_votes_times_out_and_may_not_come_back_before() -> None:
     clock = ManualClock(100 * S)
     graph = Graph(clock=clock)
     members = routes("member", 3)
@@ -256,7 +266,8 @@ def test_m115_a_proposal_without_enough_votes_times_out_and_may_not_come_back_be
     assert operator.counters.pending == 1
 
 
-def test_m115_replication_is_done_when_its_policy_holds() -> None:
+@pytest.mark.covers("M115")
+def test_replication_is_done_when_its_policy_holds() -> None:
     graph = Graph(clock=ManualClock(100 * S))
     replicas = routes("replica", 3)
     acks = routes("ack", 3)

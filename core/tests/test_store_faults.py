@@ -69,7 +69,8 @@ def run(library: Path, tmp_path: Path) -> Callable[[str], Any]:
     return child
 
 
-def test_hf4_after_a_failed_sync_a_log_acknowledges_nothing_until_it_is_opened_anew_and_what_failed_is_lost(
+@pytest.mark.covers("HF4")
+def test_after_a_failed_sync_a_log_acknowledges_nothing_until_it_is_opened_anew_and_what_failed_is_lost(
     run: Callable[[str], Any],
 ) -> None:
     found = run("""
@@ -88,7 +89,8 @@ def test_hf4_after_a_failed_sync_a_log_acknowledges_nothing_until_it_is_opened_a
     assert found == [["unsure"] * 3, False, [1, 2], [1, 2], [1, 2, 4], 0]
 
 
-def test_hf4_a_sync_that_fails_while_a_log_is_opened_or_a_file_begun_acknowledges_nothing(
+@pytest.mark.covers("HF4")
+def test_a_sync_that_fails_while_a_log_is_opened_or_a_file_begun_acknowledges_nothing(
     run: Callable[[str], Any],
 ) -> None:
     found = run("""
@@ -105,7 +107,8 @@ def test_hf4_a_sync_that_fails_while_a_log_is_opened_or_a_file_begun_acknowledge
     assert found == ["unreadable", "unreadable", [1, 3]]
 
 
-def test_hf4_after_a_failed_sync_a_keyspace_takes_nothing_until_it_is_opened_anew(
+@pytest.mark.covers("HF4")
+def test_after_a_failed_sync_a_keyspace_takes_nothing_until_it_is_opened_anew(
     run: Callable[[str], Any],
 ) -> None:
     found = run("""
@@ -122,7 +125,8 @@ def test_hf4_after_a_failed_sync_a_keyspace_takes_nothing_until_it_is_opened_ane
     assert found == [["unsure"] * 3, True, "3"]
 
 
-def test_hf4_a_committed_event_is_published_only_behind_a_sync_that_held(run: Callable[[str], Any]) -> None:
+@pytest.mark.covers("HF4")
+def test_a_committed_event_is_published_only_behind_a_sync_that_held(run: Callable[[str], Any]) -> None:
     found = run("""
         committed = route("tank-2", "water", "level-committed", schema=Schema.int())
         seen = []
@@ -139,7 +143,8 @@ def test_hf4_a_committed_event_is_published_only_behind_a_sync_that_held(run: Ca
     assert found == ["unsure", [], 1, []]
 
 
-def test_hf6_without_inodes_a_log_keeps_what_it_has_and_goes_on_when_there_are_some(
+@pytest.mark.covers("HF6")
+def test_without_inodes_a_log_keeps_what_it_has_and_goes_on_when_there_are_some(
     run: Callable[[str], Any],
 ) -> None:
     found = run("""
@@ -155,7 +160,8 @@ def test_hf6_without_inodes_a_log_keeps_what_it_has_and_goes_on_when_there_are_s
     assert found == [["full", "full"], [1, 3]]
 
 
-def test_hf6_more_files_than_there_may_be_are_refused_before_any_is_opened(tmp_path: Path) -> None:
+@pytest.mark.covers("HF6")
+def test_more_files_than_there_may_be_are_refused_before_any_is_opened(tmp_path: Path) -> None:
     graph = Graph()
     with EventLog(tmp_path, LEVEL) as log:
         log.append(graph.publish(LEVEL, 1))

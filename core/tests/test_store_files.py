@@ -27,7 +27,8 @@ def only_file(folder: Path) -> Path:
     return file
 
 
-def test_hf2_a_record_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
+@pytest.mark.covers("HF2")
+def test_a_record_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
     graph = Graph()
     crashed = tmp_path / "log"
     copy = tmp_path / "copy"
@@ -50,7 +51,8 @@ def test_hf2_a_record_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tm
     log.close()
 
 
-def test_hf3_a_changed_byte_anywhere_in_a_closed_log_is_found_and_the_file_left_alone(tmp_path: Path) -> None:
+@pytest.mark.covers("HF3")
+def test_a_changed_byte_anywhere_in_a_closed_log_is_found_and_the_file_left_alone(tmp_path: Path) -> None:
     graph = Graph()
     with EventLog(tmp_path, LEVEL) as log:
         for value in range(3):
@@ -93,9 +95,8 @@ BROKEN: dict[str, Callable[[Path], None]] = {
 
 @pytest.mark.parametrize("kind", BROKEN)
 @pytest.mark.parametrize("pattern", ["*.log", "token"])
-def test_hf5_a_log_with_a_broken_file_is_refused_with_its_path(
-    tmp_path: Path, pattern: str, kind: str
-) -> None:
+@pytest.mark.covers("HF5")
+def test_a_log_with_a_broken_file_is_refused_with_its_path(tmp_path: Path, pattern: str, kind: str) -> None:
     graph = Graph()
     with EventLog(tmp_path / "log", LEVEL) as log:
         for value in range(3):
@@ -110,7 +111,8 @@ def test_hf5_a_log_with_a_broken_file_is_refused_with_its_path(
 
 # One that is gone is a keyspace that was not there yet; an empty file and a link to nothing are as well.
 @pytest.mark.parametrize("kind", ["cut", "halved", "a folder", "a link to itself"])
-def test_hf5_a_keyspace_whose_file_is_broken_is_refused_with_its_path(tmp_path: Path, kind: str) -> None:
+@pytest.mark.covers("HF5")
+def test_a_keyspace_whose_file_is_broken_is_refused_with_its_path(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "keys"
     with Keyspace(path) as store:
         store.put("a", b"1")
@@ -142,9 +144,8 @@ ANOTHER = textwrap.dedent("""
 
 
 @pytest.mark.parametrize("mode", [0o444, 0o000], ids=["read-only", "another's"])
-def test_hf5_files_that_may_not_be_written_or_read_are_refused_and_left_alone(
-    tmp_path: Path, mode: int
-) -> None:
+@pytest.mark.covers("HF5")
+def test_files_that_may_not_be_written_or_read_are_refused_and_left_alone(tmp_path: Path, mode: int) -> None:
     with EventLog(tmp_path / "log", LEVEL) as log, Keyspace(tmp_path / "keys") as store:
         log.append(Graph().publish(LEVEL, 1))
         store.put("a", b"1")

@@ -39,7 +39,8 @@ def values(log: EventLog[Any]) -> list[Any]:
 # Keyspace
 
 
-def test_m120_integer_keys_sort_numerically_and_parts_do_not_run_into_each_other(tmp_path: Path) -> None:
+@pytest.mark.covers("M120")
+def test_integer_keys_sort_numerically_and_parts_do_not_run_into_each_other(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         for number in (10, 2, -1, 1):
             store.put(("n", number), str(number).encode())
@@ -48,7 +49,8 @@ def test_m120_integer_keys_sort_numerically_and_parts_do_not_run_into_each_other
         assert [entry.key for entry in store.prefix("n").scan(after=1)] == [(2,), (10,)]
 
 
-def test_m120_an_update_of_an_old_version_changes_nothing(tmp_path: Path) -> None:
+@pytest.mark.covers("M120")
+def test_an_update_of_an_old_version_changes_nothing(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         first = store.compare_and_set("a", b"1", 0)
         assert first is not None
@@ -64,7 +66,8 @@ def test_m120_an_update_of_an_old_version_changes_nothing(tmp_path: Path) -> Non
         assert store.get("b") is None
 
 
-def test_m120_a_block_that_raises_writes_nothing(tmp_path: Path) -> None:
+@pytest.mark.covers("M120")
+def test_a_block_that_raises_writes_nothing(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         with pytest.raises(ZeroDivisionError), store.transaction() as change:
             change.put("a", b"1")
@@ -86,7 +89,8 @@ def test_damaged_store_files_are_refused_by_name_or_lose_their_torn_tail(target:
     assert len(ways) > 1, name
 
 
-def test_hf7_files_of_the_future_are_read_like_any(tmp_path: Path) -> None:
+@pytest.mark.covers("HF7")
+def test_files_of_the_future_are_read_like_any(tmp_path: Path) -> None:
     graph = Graph()
     with EventLog(tmp_path / "log", LEVEL) as log, Keyspace(tmp_path / "k") as store:
         log.append(*published(graph, 3))
@@ -101,7 +105,8 @@ def test_hf7_files_of_the_future_are_read_like_any(tmp_path: Path) -> None:
         assert store.compare_and_set("a", b"2", 1) is not None
 
 
-def test_m120_hf3_damage_anywhere_in_a_keyspace_is_found_when_it_is_opened_and_not_forgotten(
+@pytest.mark.covers("M120", "HF3")
+def test_damage_anywhere_in_a_keyspace_is_found_when_it_is_opened_and_not_forgotten(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "k"
@@ -127,7 +132,8 @@ def test_m120_hf3_damage_anywhere_in_a_keyspace_is_found_when_it_is_opened_and_n
     assert found
 
 
-def test_m120_a_second_process_is_refused_and_limits_hold(tmp_path: Path) -> None:
+@pytest.mark.covers("M120")
+def test_a_second_process_is_refused_and_limits_hold(tmp_path: Path) -> None:
     path = tmp_path / "k"
     with Keyspace(path) as store:
         code = "import sys; from meshfold.core.stores import Keyspace; Keyspace(sys.argv[1])"
@@ -203,7 +209,8 @@ TestKeyspace = KeyspaceMachine.TestCase
 # EventLog
 
 
-def test_m121_numbers_go_on_over_openings_and_envelopes_come_back(tmp_path: Path) -> None:
+@pytest.mark.covers("M121")
+def test_numbers_go_on_over_openings_and_envelopes_come_back(tmp_path: Path) -> None:
     graph = Graph()
     parent = graph.publish(TEXT.parse("a/b/c", Schema.str()), "cause")
     event = graph.publish(
@@ -220,7 +227,8 @@ def test_m121_numbers_go_on_over_openings_and_envelopes_come_back(tmp_path: Path
         assert number == 1
 
 
-def test_m121_append_writes_only_the_new_record(tmp_path: Path) -> None:
+@pytest.mark.covers("M121")
+def test_append_writes_only_the_new_record(tmp_path: Path) -> None:
     graph = Graph()
     with EventLog(tmp_path / "log", LEVEL) as log:
         sizes = []
@@ -232,7 +240,8 @@ def test_m121_append_writes_only_the_new_record(tmp_path: Path) -> None:
     assert max(steps) - min(steps) <= 2
 
 
-def test_m121_another_schema_is_refused(tmp_path: Path) -> None:
+@pytest.mark.covers("M121")
+def test_another_schema_is_refused(tmp_path: Path) -> None:
     with EventLog(tmp_path / "log", LEVEL) as log:
         log.append(*published(Graph(), 1))
         with pytest.raises(SchemaMismatch):
@@ -241,7 +250,8 @@ def test_m121_another_schema_is_refused(tmp_path: Path) -> None:
         EventLog(tmp_path / "log", TEXT)
 
 
-def test_m121_two_writers_do_not_overwrite_each_other(tmp_path: Path) -> None:
+@pytest.mark.covers("M121")
+def test_two_writers_do_not_overwrite_each_other(tmp_path: Path) -> None:
     graph = Graph()
     first = EventLog(tmp_path / "log", LEVEL)
     first.append(*published(graph, 2))
@@ -258,7 +268,8 @@ def test_m121_two_writers_do_not_overwrite_each_other(tmp_path: Path) -> None:
     assert values(EventLog(tmp_path / "log", LEVEL, mode="read")) == [0, 1, 2]
 
 
-def test_m121_committed_follows_the_disk_with_the_event_as_parent(tmp_path: Path) -> None:
+@pytest.mark.covers("M121")
+def test_committed_follows_the_disk_with_the_event_as_parent(tmp_path: Path) -> None:
     graph = Graph()
     seen: list[Event[int]] = []
     with EventLog(tmp_path / "log", LEVEL) as log:
@@ -278,7 +289,8 @@ def test_m121_committed_follows_the_disk_with_the_event_as_parent(tmp_path: Path
         assert values(log) == list(range(50))
 
 
-def test_m121_replay_is_marked_bounded_and_tells_what_is_missing(tmp_path: Path) -> None:
+@pytest.mark.covers("M121")
+def test_replay_is_marked_bounded_and_tells_what_is_missing(tmp_path: Path) -> None:
     graph = Graph()
     with EventLog(tmp_path / "log", LEVEL, segment_bytes=500) as log:
         events = published(graph, 20)
@@ -296,7 +308,8 @@ def test_m121_replay_is_marked_bounded_and_tells_what_is_missing(tmp_path: Path)
     assert {(event.operator, *event.taints) for event in got} == {("replay", "DELIVERY_DUPLICATED")}
 
 
-def test_m123_a_torn_last_record_is_cut_and_told_and_damage_is_refused(tmp_path: Path) -> None:
+@pytest.mark.covers("M123")
+def test_a_torn_last_record_is_cut_and_told_and_damage_is_refused(tmp_path: Path) -> None:
     log = EventLog(tmp_path / "log", LEVEL)
     log.append(*published(Graph(), 3))
     (file,) = (tmp_path / "log").glob("*.log")
@@ -335,7 +348,8 @@ WRITER = textwrap.dedent("""
 
 
 @pytest.mark.parametrize("after", [1, 7, 60])
-def test_m121_kill_9_loses_nothing_that_was_acknowledged(tmp_path: Path, after: int) -> None:
+@pytest.mark.covers("M121")
+def test_kill_9_loses_nothing_that_was_acknowledged(tmp_path: Path, after: int) -> None:
     for life in range(3):
         writer = subprocess.Popen(
             [sys.executable, "-c", WRITER, tmp_path / "log"], stdout=subprocess.PIPE, text=True
@@ -382,14 +396,16 @@ FULL = textwrap.dedent("""
 """)
 
 
-def test_m121_hf1_a_full_disk_is_told_keeps_what_was_there_and_ends(tmp_path: Path) -> None:
+@pytest.mark.covers("M121", "HF1")
+def test_a_full_disk_is_told_keeps_what_was_there_and_ends(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", FULL, tmp_path], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == ["full", "full", "[b'before', b'after']"], done.stderr
     with Keyspace(tmp_path / "keys") as store:
         assert store.get("a") == b"before"
 
 
-def test_m121_hf5_an_unreadable_file_is_told(tmp_path: Path) -> None:
+@pytest.mark.covers("M121", "HF5")
+def test_an_unreadable_file_is_told(tmp_path: Path) -> None:
     EventLog(tmp_path / "log", LEVEL).close()
     # Permissions do not bind root; what is no file cannot be read by anybody.
     (tmp_path / "log" / "token").unlink()
@@ -399,7 +415,8 @@ def test_m121_hf5_an_unreadable_file_is_told(tmp_path: Path) -> None:
     assert caught.value.because == "unreadable"
 
 
-def test_m121_hf5_a_path_that_is_no_folder_is_told(tmp_path: Path) -> None:
+@pytest.mark.covers("M121", "HF5")
+def test_a_path_that_is_no_folder_is_told(tmp_path: Path) -> None:
     (tmp_path / "log").write_text("a file")
     with pytest.raises(StoreUnavailable) as caught:
         EventLog(tmp_path / "log", LEVEL)
@@ -408,7 +425,8 @@ def test_m121_hf5_a_path_that_is_no_folder_is_told(tmp_path: Path) -> None:
 
 @given(st.lists(st.lists(st.integers(-(2**63), 2**63 - 1), max_size=5), max_size=8), st.integers(1, 30))
 @settings(max_examples=15, deadline=None)
-def test_m121_a_log_reads_as_the_list_that_was_appended(
+@pytest.mark.covers("M121")
+def test_a_log_reads_as_the_list_that_was_appended(
     tmp_path_factory: pytest.TempPathFactory, appends: list[list[int]], start: int
 ) -> None:
     folder = tmp_path_factory.mktemp("log")
@@ -427,7 +445,8 @@ def test_m121_a_log_reads_as_the_list_that_was_appended(
 # SnapshotStore
 
 
-def test_m122_of_two_writers_that_saw_the_same_version_one_succeeds(tmp_path: Path) -> None:
+@pytest.mark.covers("M122")
+def test_of_two_writers_that_saw_the_same_version_one_succeeds(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         snapshots = SnapshotStore(store, LEVEL)
         assert snapshots.latest() is None
@@ -459,7 +478,8 @@ def test_m122_of_two_writers_that_saw_the_same_version_one_succeeds(tmp_path: Pa
 # Memory
 
 
-def test_m123_numbers_and_lives_come_back_and_equal_values_are_kept_apart(tmp_path: Path) -> None:
+@pytest.mark.covers("M123")
+def test_numbers_and_lives_come_back_and_equal_values_are_kept_apart(tmp_path: Path) -> None:
     first = Graph(name="tank")
     with Memory(tmp_path / "m") as memory:
         assert memory.life is None
@@ -480,7 +500,8 @@ def test_m123_numbers_and_lives_come_back_and_equal_values_are_kept_apart(tmp_pa
             memory.resume(again, LEVEL)
 
 
-def test_m123_after_a_crash_history_comes_back_and_the_life_does_not(tmp_path: Path) -> None:
+@pytest.mark.covers("M123")
+def test_after_a_crash_history_comes_back_and_the_life_does_not(tmp_path: Path) -> None:
     code = textwrap.dedent("""
         import os, sys
         from meshfold.core import Graph, Schema, route

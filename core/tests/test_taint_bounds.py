@@ -10,7 +10,8 @@ IN = route("bound", "test", "in", schema=Schema.float())
 OUT = route("bound", "test", "out", schema=Schema.float())
 
 
-def test_m96_a_declared_bound_is_told_before_any_event() -> None:
+@pytest.mark.covers("M96")
+def test_a_declared_bound_is_told_before_any_event() -> None:
     graph = Graph()
     assert graph.flow.taint_bound(OUT).declared is None
     graph.flow.bound_taints(OUT, [Taint.TIME_ESTIMATED])
@@ -20,7 +21,8 @@ def test_m96_a_declared_bound_is_told_before_any_event() -> None:
     assert rows == [BoundRow(OUT.text, ["TIME_ESTIMATED"], [])]
 
 
-def test_m96_a_publish_above_it_is_refused_and_uses_no_number() -> None:
+@pytest.mark.covers("M96")
+def test_a_publish_above_it_is_refused_and_uses_no_number() -> None:
     graph = Graph()
     graph.flow.bound_taints(IN, [Taint.TIME_ESTIMATED])
     graph.publish(IN, 1.0, taints=[Taint.TIME_ESTIMATED, Taint.ORDER_STRICT])
@@ -38,7 +40,8 @@ def test_m96_a_publish_above_it_is_refused_and_uses_no_number() -> None:
 
 
 @pytest.mark.parametrize("way", ["pipe", "connect", "mailbox"])
-def test_m96_what_an_operator_makes_above_it_is_its_failure(way: str) -> None:
+@pytest.mark.covers("M96")
+def test_what_an_operator_makes_above_it_is_its_failure(way: str) -> None:
     graph = Graph()
     graph.flow.bound_taints(OUT, [])
     if way == "pipe":
@@ -61,7 +64,8 @@ def test_m96_what_an_operator_makes_above_it_is_its_failure(way: str) -> None:
     assert graph.flow.published(OUT) == 2
 
 
-def test_m96_a_batch_from_elsewhere_above_it_is_refused_whole() -> None:
+@pytest.mark.covers("M96")
+def test_a_batch_from_elsewhere_above_it_is_refused_whole() -> None:
     here = Graph(name="here")
     there = Graph(name="there")
     tap = there.links.tap(IN)
@@ -80,7 +84,8 @@ def test_m96_a_batch_from_elsewhere_above_it_is_refused_whole() -> None:
     assert taken.delivered == 2
 
 
-def test_m96_a_bound_only_grows_and_what_was_seen_does_not_roll_out() -> None:
+@pytest.mark.covers("M96")
+def test_a_bound_only_grows_and_what_was_seen_does_not_roll_out() -> None:
     graph = Graph()
     graph.flow.retain(IN, history=2)
     graph.publish(IN, 0.0, taints=[Taint.TIME_UNKNOWN])
@@ -101,7 +106,8 @@ def test_m96_a_bound_only_grows_and_what_was_seen_does_not_roll_out() -> None:
         graph.flow.bound_taints(IN, ["TIME_WARPED"])
 
 
-def test_m96_a_repair_brings_it_below_the_bound() -> None:
+@pytest.mark.covers("M96")
+def test_a_repair_brings_it_below_the_bound() -> None:
     graph = Graph()
     graph.flow.bound_taints(OUT, [Taint.TIME_REPAIRED])
     repaired = graph.pipe(IN).repair(

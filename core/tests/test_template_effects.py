@@ -40,7 +40,8 @@ LOOPBACK = Effects(http=["127.0.0.1:*"], listen=["127.0.0.1:*"])
         ("http_listen", {}, "listen"),
     ],
 )
-def test_r42_a_network_does_not_start_with_an_effect_that_is_not_listed(
+@pytest.mark.covers("R42")
+def test_a_network_does_not_start_with_an_effect_that_is_not_listed(
     name: str, parameters: dict[str, Any], effect: str
 ) -> None:
     with Graph() as graph, Network(graph, "desk") as net:
@@ -225,7 +226,8 @@ def response(client: socket.socket) -> tuple[int, bytes]:
     return int(head.split()[1]), body
 
 
-def test_r42_a_request_goes_from_http_request_to_http_listen_and_its_answer_back() -> None:
+@pytest.mark.covers("R42")
+def test_a_request_goes_from_http_request_to_http_listen_and_its_answer_back() -> None:
     with hooked() as hook:
         url = f"http://127.0.0.1:{hook.port}/ä?a=1&b="
         with Rig("http_request", {"url": url, "method": "PUT"}, effects=LOOPBACK) as rig:
@@ -438,9 +440,8 @@ TEXTS = pytest.mark.parametrize("text", ["a value", "", "ü" * 100_000], ids=["u
 
 
 @TEXTS
-def test_r42_files_are_written_and_read_also_after_a_wrong_type_and_a_restart(
-    text: str, tmp_path: Path
-) -> None:
+@pytest.mark.covers("R42")
+def test_files_are_written_and_read_also_after_a_wrong_type_and_a_restart(text: str, tmp_path: Path) -> None:
     effects = Effects(files=[tmp_path])
     path = tmp_path / "f"
     with (
@@ -460,7 +461,8 @@ def test_r42_files_are_written_and_read_also_after_a_wrong_type_and_a_restart(
 
 
 @TEXTS
-def test_r42_bodies_go_there_and_back_also_after_a_wrong_type_and_a_restart(text: str) -> None:
+@pytest.mark.covers("R42")
+def test_bodies_go_there_and_back_also_after_a_wrong_type_and_a_restart(text: str) -> None:
     with hooked() as hook:
         for _ in range(2):
             assert (

@@ -76,7 +76,8 @@ def test_types_that_can_never_fit_are_refused_before_the_first_event() -> None:
         Rig("absolute", {}, types={"in": float, "out": int})
 
 
-def test_r42_native_templates_call_no_python() -> None:
+@pytest.mark.covers("R42")
+def test_native_templates_call_no_python() -> None:
     calls: list[str] = []
     steps = template("sum"), template("sqrt"), template("delay", seconds=0), template("round")
     with Graph() as graph, chain(graph, template("parse_json"), *steps) as net:
@@ -216,7 +217,8 @@ def test_a_machine_counts_the_events_that_it_ignores() -> None:
         assert rig.graph.operators()[0].stages[0].gauges["ignored"] == 2
 
 
-def test_r42_dead_letters_of_a_template_can_be_repeated_after_a_repair() -> None:
+@pytest.mark.covers("R42")
+def test_dead_letters_of_a_template_can_be_repeated_after_a_repair() -> None:
     with Rig("parse_json", {"path": "tmep"}, on_failure=DeadLetter(2)) as rig:
         sent = [rig.graph.publish(rig.net.route("in"), f'{{"temp": {n}}}') for n in range(3)]
         assert [(port, letter.inputs) for port, letter in rig.taken()] == [
@@ -229,7 +231,8 @@ def test_r42_dead_letters_of_a_template_can_be_repeated_after_a_repair() -> None
         assert rig.taken() == [("out", 2), ("out", 0), ("out", 1)]
 
 
-def test_r09_a_template_retries_restarts_and_names_all_inputs_while_later_ticks_wait() -> None:
+@pytest.mark.covers("R9")
+def test_a_template_retries_restarts_and_names_all_inputs_while_later_ticks_wait() -> None:
     with Rig("divide", {}, on_failure=Retry(2, backoff=1, then=Restart(1, then=DeadLetter()))) as rig:
         b, a = (rig.graph.publish(rig.net.route(port), 0.0).id for port in "ba")
         rig.send("a", 6)
@@ -263,7 +266,8 @@ def pending(rig: Rig) -> int:
         ("merge", {"inputs": ["in"], "wait": "latest"}, math.nan, 1, 1),
     ],
 )
-def test_r09_r15_a_stopped_template_holds_up_its_producer_and_keeps_its_ticks_on_disk(
+@pytest.mark.covers("R9", "R15")
+def test_a_stopped_template_holds_up_its_producer_and_keeps_its_ticks_on_disk(
     name: str, parameters: dict[str, Any], bad: float, good: Any, results: int, tmp_path: Path
 ) -> None:
     types = {"in": Any if name == "each" else float}
@@ -399,7 +403,8 @@ def test_a_constant_can_be_a_dataclass() -> None:
         assert rig.taken() == [("out", Reading(2.0))]
 
 
-def test_r13_two_python_actors_behind_a_native_one_never_freeze() -> None:
+@pytest.mark.covers("R13")
+def test_two_python_actors_behind_a_native_one_never_freeze() -> None:
     for _ in range(20):
         with Graph() as graph, chain(graph, template("absolute")) as net:
             for name in ("left", "right"):
@@ -436,7 +441,8 @@ def timeouts(*, broken: bool) -> dict[str, Any]:
         (Restart(1, then=Skip()), ["failed", "restarted", "failed"]),
     ],
 )
-def test_r09_the_policy_applies_to_a_timer_of_a_template(policy: Any, reports: list[str]) -> None:
+@pytest.mark.covers("R9")
+def test_the_policy_applies_to_a_timer_of_a_template(policy: Any, reports: list[str]) -> None:
     with Rig("machine", timeouts(broken=True), on_failure=policy) as rig:
         for _ in range(5):
             rig.wait(1)
@@ -448,7 +454,8 @@ def test_r09_the_policy_applies_to_a_timer_of_a_template(policy: Any, reports: l
 
 
 @pytest.mark.parametrize("initial", ["a", "b"])
-def test_r09_a_replacement_repeats_the_timer_or_start_that_stopped_a_template(initial: str) -> None:
+@pytest.mark.covers("R9")
+def test_a_replacement_repeats_the_timer_or_start_that_stopped_a_template(initial: str) -> None:
     with Rig("machine", timeouts(broken=True) | {"initial": initial}, on_failure=Stop()) as rig:
         rig.taken()
         rig.wait(10)

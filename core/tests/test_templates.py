@@ -78,7 +78,8 @@ def play(rig: Rig, script: str, *, restart: bool) -> None:
 
 
 @pytest.mark.parametrize(("name", "parameters", "script"), ROWS)
-def test_r42_a_template_does_what_its_table_says_also_across_restarts(
+@pytest.mark.covers("R42")
+def test_a_template_does_what_its_table_says_also_across_restarts(
     name: str, parameters: dict[str, Any], script: str
 ) -> None:
     if script.startswith("refused "):
@@ -90,13 +91,15 @@ def test_r42_a_template_does_what_its_table_says_also_across_restarts(
             play(rig, script, restart=restart)
 
 
-def test_r42_every_native_template_has_all_kinds_of_cases() -> None:
+@pytest.mark.covers("R42")
+def test_every_native_template_has_all_kinds_of_cases() -> None:
     assert CASES.keys() == {name for name, info in INFOS.items() if info.native}
     for name, cases in CASES.items():
         assert {case[0] for case in cases} == {"usual", "empty", "wrong", "extreme"}, name
 
 
-def test_r42_the_catalog_describes_53_templates_whose_examples_can_be_added() -> None:
+@pytest.mark.covers("R42")
+def test_the_catalog_describes_53_templates_whose_examples_can_be_added() -> None:
     assert (len(templates()), len(INFOS), len(CASES)) == (53, 53, 48)
     assert msgspec.to_builtins(INFOS["branch"].parameters) == (
         {"name": "when", "type": "Expression", "default": None, "required": True},
@@ -113,7 +116,8 @@ def test_r42_the_catalog_describes_53_templates_whose_examples_can_be_added() ->
             assert made.inputs.keys() <= info.inputs.keys() or made.name == "merge"
 
 
-def test_r42_a_wrong_name_gets_the_nearest_one() -> None:
+@pytest.mark.covers("R42")
+def test_a_wrong_name_gets_the_nearest_one() -> None:
     with pytest.raises(WiringError, match="did you mean multiply"):
         template("multiplie")
     with pytest.raises(WiringError, match=r"did you mean delay\.seconds"):

@@ -143,7 +143,8 @@ def test_a_trace_from_outside_goes_on_in_the_graph() -> None:
         "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01" + "x" * 10_000,
     ],
 )
-def test_hs9_a_header_that_is_no_trace_context_begins_a_new_trace_and_is_counted(header: str) -> None:
+@pytest.mark.covers("HS9")
+def test_a_header_that_is_no_trace_context_begins_a_new_trace_and_is_counted(header: str) -> None:
     graph, tracing = traced()
     usual = graph.publish(SOURCE, 1.0)
     event = graph.publish(SOURCE, 2.0, traceparent=header)

@@ -31,7 +31,8 @@ MARKS = route("win", "test", "marks", schema=Schema.int())
 PULSE = route("win", "test", "pulse", schema=Schema.int())
 
 
-def test_m51_a_count_window_gives_partial_lists_then_the_last_ones() -> None:
+@pytest.mark.covers("M51")
+def test_a_count_window_gives_partial_lists_then_the_last_ones() -> None:
     graph = Graph()
     seen: list[Any] = []
     graph.window(IN, 3).observe(seen.append)
@@ -39,7 +40,8 @@ def test_m51_a_count_window_gives_partial_lists_then_the_last_ones() -> None:
     assert seen == [(0,), (0, 1), (0, 1, 2), (1, 2, 3)]
 
 
-def test_m51_a_trigger_gives_all_partitions_in_the_order_they_came_and_flush_empties_them() -> None:
+@pytest.mark.covers("M51")
+def test_a_trigger_gives_all_partitions_in_the_order_they_came_and_flush_empties_them() -> None:
     graph = Graph()
     seen: list[Any] = []
     window = graph.window(IN, 2, trigger=PULSE, partition_by=lambda item: "even" if item % 2 == 0 else "odd")
@@ -58,7 +60,8 @@ def test_m51_a_trigger_gives_all_partitions_in_the_order_they_came_and_flush_emp
     assert flushed == [(9,)]
 
 
-def test_m51_idle_partitions_are_forgotten() -> None:
+@pytest.mark.covers("M51")
+def test_idle_partitions_are_forgotten() -> None:
     clock = ManualClock(10**9)
     graph = Graph(clock=clock, seed=1)
     seen: list[Any] = []
@@ -89,7 +92,8 @@ def test_the_key_that_was_silent_for_longest_makes_room_and_fires_first(extent: 
 
 
 @pytest.mark.parametrize("aggregate", [sum, sum_()])
-def test_m52_an_aggregate_over_the_last_values(aggregate: Any) -> None:
+@pytest.mark.covers("M52")
+def test_an_aggregate_over_the_last_values(aggregate: Any) -> None:
     graph = Graph()
     seen: list[Any] = []
     graph.window(IN, 2, aggregate=aggregate, full_only=True).observe(seen.append)
@@ -97,7 +101,8 @@ def test_m52_an_aggregate_over_the_last_values(aggregate: Any) -> None:
     assert seen == [3, 5]
 
 
-def test_m53_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
+@pytest.mark.covers("M53")
+def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
     graph = Graph()
     ends: list[int] = []
     graph.window(IN, width=2, watermark=MARKS, aggregate=count()).into(OUT)
@@ -108,7 +113,8 @@ def test_m53_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> Non
     assert ends == [2, 4, 6, 8]
 
 
-def test_m53_without_a_watermark_route_the_latest_time_less_disorder_counts_and_never_goes_back() -> None:
+@pytest.mark.covers("M53")
+def test_without_a_watermark_route_the_latest_time_less_disorder_counts_and_never_goes_back() -> None:
     graph = Graph()
     seen: list[Any] = []
     installed = graph.window(IN, width=10, disorder=5).observe(seen.append)
@@ -120,7 +126,7 @@ def test_m53_without_a_watermark_route_the_latest_time_less_disorder_counts_and_
 
 
 @pytest.mark.parametrize("how", ["one by one", "at once", "keyed"])
-def test_s25_events_of_one_time_are_all_in_time_without_any_disorder(how: str) -> None:
+def test_events_of_one_time_are_all_in_time_without_any_disorder(how: str) -> None:
     graph = Graph(clock=ManualClock(1_000), seed=1)
     seen: list[int] = []
     installed = graph.window(IN, width=10, aggregate=count()).observe(seen.append)
@@ -140,7 +146,7 @@ def test_s25_events_of_one_time_are_all_in_time_without_any_disorder(how: str) -
     assert installed.counters.dropped == {"late": 1}
 
 
-def test_s25_values_published_without_times_share_one_and_none_of_them_is_late() -> None:
+def test_values_published_without_times_share_one_and_none_of_them_is_late() -> None:
     clock = ManualClock(5_000)
     graph = Graph(clock=clock, seed=1)
     seen: list[int] = []
@@ -151,7 +157,8 @@ def test_s25_values_published_without_times_share_one_and_none_of_them_is_late()
     assert seen == [10_000]
 
 
-def test_m53_a_correction_has_the_same_end_and_the_next_revision() -> None:
+@pytest.mark.covers("M53")
+def test_a_correction_has_the_same_end_and_the_next_revision() -> None:
     graph = Graph()
     rows: list[tuple[int, int, int]] = []
     window = graph.window(IN, width=10, grace=10, watermark=MARKS, aggregate=lambda items: sum(items))
@@ -303,7 +310,8 @@ def test_a_live_time_is_never_too_far_ahead_however_long_nothing_came() -> None:
     assert len(seen) == 10
 
 
-def test_m53_a_window_over_budget_drops_counts_and_taints() -> None:
+@pytest.mark.covers("M53")
+def test_a_window_over_budget_drops_counts_and_taints() -> None:
     graph = Graph()
     installed = graph.window(IN, width=10, watermark=MARKS, aggregate=count(), items_max=2).into(OUT)
     for time in (1, 2, 3):
@@ -325,7 +333,8 @@ def test_a_window_that_is_full_goes_on_once_its_end_has_come() -> None:
     assert sum(seen) + installed.counters.dropped["overflow_newest"] >= 90
 
 
-def test_m53_an_idle_source_holds_nobody_back() -> None:
+@pytest.mark.covers("M53")
+def test_an_idle_source_holds_nobody_back() -> None:
     clock = ManualClock(0)
     graph = Graph(clock=clock, seed=1)
     other = route("win", "test", "other", schema=Schema.int())
@@ -371,7 +380,8 @@ def test_sessions_are_the_runs_of_near_times_in_whatever_order_they_come(times: 
     assert installed.describe().stages[0].gauges["items"] == 0
 
 
-def test_m54_an_aggregate_by_time_from_a_field_of_the_value() -> None:
+@pytest.mark.covers("M54")
+def test_an_aggregate_by_time_from_a_field_of_the_value() -> None:
     graph = Graph()
     rows = route("win", "test", "rows", schema=Schema.of(dict[str, int], name="rows"))
     seen: list[Any] = []
@@ -394,7 +404,8 @@ def test_m54_an_aggregate_by_time_from_a_field_of_the_value() -> None:
     assert seen == python == [3.0, 10.0]
 
 
-def test_m55_the_watermark_of_an_operator_is_the_one_it_works_by() -> None:
+@pytest.mark.covers("M55")
+def test_the_watermark_of_an_operator_is_the_one_it_works_by() -> None:
     graph = Graph()
     installed = graph.window(IN, width=10, watermark=MARKS).observe(print)
     assert "watermark" not in installed.describe().stages[0].gauges
@@ -403,7 +414,8 @@ def test_m55_the_watermark_of_an_operator_is_the_one_it_works_by() -> None:
     assert installed.describe().stages[0].gauges["watermark"] == 7
 
 
-def test_m94_taints_stay_while_the_state_holds_what_was_tainted() -> None:
+@pytest.mark.covers("M94")
+def test_taints_stay_while_the_state_holds_what_was_tainted() -> None:
     graph = Graph()
     graph.flow.retain(OUT, history=10)
     graph.window(IN, 2, aggregate=sum_()).map(value // 1).map(lambda item: int(item)).into(OUT)

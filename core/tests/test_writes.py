@@ -44,7 +44,8 @@ def bound(**options: Any) -> tuple[Graph, WriteBinding[int, int], Shadow[int, in
 # M70-M73 bindings and shadows
 
 
-def test_m70_routes_that_do_not_belong_together_are_refused() -> None:
+@pytest.mark.covers("M70")
+def test_routes_that_do_not_belong_together_are_refused() -> None:
     with pytest.raises(WiringError, match="reconcile"):
         power(observation_schema=Schema.str())
     good = power()
@@ -55,7 +56,8 @@ def test_m70_routes_that_do_not_belong_together_are_refused() -> None:
         graph.writes.bind(binding)
 
 
-def test_m70_a_request_from_before_the_binding_is_projected_once() -> None:
+@pytest.mark.covers("M70")
+def test_a_request_from_before_the_binding_is_projected_once() -> None:
     graph = Graph()
     binding = power()
     request = graph.publish(binding.request, 40)
@@ -67,7 +69,8 @@ def test_m70_a_request_from_before_the_binding_is_projected_once() -> None:
     assert graph.flow.published(binding.desired) == 1
 
 
-def test_m71_a_request_is_desired_when_the_call_returns() -> None:
+@pytest.mark.covers("M71")
+def test_a_request_is_desired_when_the_call_returns() -> None:
     graph, binding, shadow = bound()
     request = shadow.request(70)
     desired = graph.latest(binding.desired)
@@ -77,7 +80,8 @@ def test_m71_a_request_is_desired_when_the_call_returns() -> None:
     assert graph.flow.published(binding.desired) == 1
 
 
-def test_m72_an_answer_is_published_whole_or_not_at_all() -> None:
+@pytest.mark.covers("M72")
+def test_an_answer_is_published_whole_or_not_at_all() -> None:
     graph, binding, shadow = bound(acknowledged=False)
     shadow.request(1)
     with pytest.raises(WiringError, match="acknowledgement"):
@@ -92,7 +96,8 @@ def test_m72_an_answer_is_published_whole_or_not_at_all() -> None:
         graph.writes.state(WriteBinding.logical("a", "b", "c", schema=Schema.int()))
 
 
-def test_m73_a_clamped_device_is_stable() -> None:
+@pytest.mark.covers("M73")
+def test_a_clamped_device_is_stable() -> None:
     _graph, _binding, shadow = bound()
     assert shadow.state().coherence == ()
     request = shadow.request(80)
@@ -104,7 +109,8 @@ def test_m73_a_clamped_device_is_stable() -> None:
     assert state.effective.taints == [STABLE]
 
 
-def test_m73_an_echo_of_another_write_is_told_until_the_owner_says_what_holds() -> None:
+@pytest.mark.covers("M73")
+def test_an_echo_of_another_write_is_told_until_the_owner_says_what_holds() -> None:
     _, _, shadow = bound()
     first = shadow.request(10)
     shadow.report(10, cause=first)
@@ -123,7 +129,8 @@ def test_m73_an_echo_of_another_write_is_told_until_the_owner_says_what_holds() 
     assert (state.effective.value, state.coherence) == (5, (STABLE,))
 
 
-def test_m73_a_report_from_before_the_acknowledgement_is_stale() -> None:
+@pytest.mark.covers("M73")
+def test_a_report_from_before_the_acknowledgement_is_stale() -> None:
     _, _, shadow = bound()
     shadow.report(1)
     request = shadow.request(2)
@@ -136,7 +143,8 @@ def test_m73_a_report_from_before_the_acknowledgement_is_stale() -> None:
     assert shadow.state().coherence == (STABLE,)
 
 
-def test_m73_a_request_that_nobody_answers_in_time_is_stale() -> None:
+@pytest.mark.covers("M73")
+def test_a_request_that_nobody_answers_in_time_is_stale() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     shadow = graph.writes.bind(power(report_within=2.0))
@@ -146,7 +154,8 @@ def test_m73_a_request_that_nobody_answers_in_time_is_stale() -> None:
     assert shadow.state().coherence == (PENDING, STALE) or shadow.state().coherence == (STALE, PENDING)
 
 
-def test_m73_without_write_ids_values_decide_and_the_snapshot_says_so() -> None:
+@pytest.mark.covers("M73")
+def test_without_write_ids_values_decide_and_the_snapshot_says_so() -> None:
     _, _, shadow = bound(write_ids=False)
     shadow.request(80)
     shadow.report(70)
@@ -157,7 +166,8 @@ def test_m73_without_write_ids_values_decide_and_the_snapshot_says_so() -> None:
     assert shadow.state().coherence == (STABLE,)
 
 
-def test_m73_fire_and_forget_is_never_stable() -> None:
+@pytest.mark.covers("M73")
+def test_fire_and_forget_is_never_stable() -> None:
     graph, binding, shadow = bound(fire_and_forget=True, acknowledged=False)
     shadow.request(3)
     effective = graph.latest(binding.effective)
@@ -166,7 +176,8 @@ def test_m73_fire_and_forget_is_never_stable() -> None:
     assert shadow.state().coherence == (PENDING,)
 
 
-def test_m73_only_the_binding_writes_what_it_owns() -> None:
+@pytest.mark.covers("M73")
+def test_only_the_binding_writes_what_it_owns() -> None:
     graph, binding, shadow = bound()
     for r in (binding.desired, binding.reported, binding.effective):
         with pytest.raises(WiringError, match="only the owner"):
@@ -183,7 +194,8 @@ def test_m73_only_the_binding_writes_what_it_owns() -> None:
     )
 )
 @settings(max_examples=80, deadline=None)
-def test_m73_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
+@pytest.mark.covers("M73")
+def test_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
     _, _, shadow = bound()
     requests: list[Event[int]] = []
     effective: int | None = None
@@ -230,7 +242,8 @@ def test_m73_coherence_follows_the_rule(steps: list[tuple[str, int]]) -> None:
 # M74 lifecycles
 
 
-def test_m74_intent_and_observation_may_differ_and_the_supervisor_leads_one_to_the_other() -> None:
+@pytest.mark.covers("M74")
+def test_intent_and_observation_may_differ_and_the_supervisor_leads_one_to_the_other() -> None:
     graph = Graph()
     binding: WriteBinding[str, int] = WriteBinding.logical(
         "plant",
@@ -281,7 +294,8 @@ def sent(graph: Graph) -> list[tuple[int, int]]:
     return seen
 
 
-def test_m75_a_write_waits_for_its_epoch_and_says_what_held() -> None:
+@pytest.mark.covers("M75")
+def test_a_write_waits_for_its_epoch_and_says_what_held() -> None:
     graph = Graph()
     seen = sent(graph)
     graph.writes.publish(TARGET, 7, not_before_epoch=3)
@@ -297,7 +311,8 @@ def test_m75_a_write_waits_for_its_epoch_and_says_what_held() -> None:
         graph.writes.run(4)
 
 
-def test_m75_an_acknowledgement_from_before_does_not_count() -> None:
+@pytest.mark.covers("M75")
+def test_an_acknowledgement_from_before_does_not_count() -> None:
     graph = Graph()
     seen = sent(graph)
     graph.publish(ACKS, 1)
@@ -309,7 +324,8 @@ def test_m75_an_acknowledgement_from_before_does_not_count() -> None:
     assert seen == [(1, 2)]
 
 
-def test_m75_what_expires_is_told_and_put_aside() -> None:
+@pytest.mark.covers("M75")
+def test_what_expires_is_told_and_put_aside() -> None:
     graph = Graph()
     seen = sent(graph)
     dead = []
@@ -325,7 +341,8 @@ def test_m75_what_expires_is_told_and_put_aside() -> None:
     assert (event.value["outcome"], event.taints) == ("expired", ["SCHED_EXPIRED"])
 
 
-def test_m75_time_and_watermark_guards_hold() -> None:
+@pytest.mark.covers("M75")
+def test_time_and_watermark_guards_hold() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     seen = sent(graph)
@@ -340,7 +357,8 @@ def test_m75_time_and_watermark_guards_hold() -> None:
     assert seen == [(1, 3)]
 
 
-def test_m75_one_more_than_may_wait_is_refused() -> None:
+@pytest.mark.covers("M75")
+def test_one_more_than_may_wait_is_refused() -> None:
     graph = Graph()
     for _ in range(2048):
         graph.writes.publish(TARGET, 1, not_before_epoch=9)
@@ -351,7 +369,8 @@ def test_m75_one_more_than_may_wait_is_refused() -> None:
         graph.writes.publish(TARGET, bad)
 
 
-def test_m76_it_is_tried_again_after_the_backoff_until_exhausted() -> None:
+@pytest.mark.covers("M76")
+def test_it_is_tried_again_after_the_backoff_until_exhausted() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     seen = sent(graph)
@@ -359,7 +378,7 @@ def test_m76_it_is_tried_again_after_the_backoff_until_exhausted() -> None:
     runs = []
     for _ in range(16):
         runs.append(graph.writes.run())
-        clock.sleep(1.0)
+        clock.advance(1.0)
     assert [epoch for _, epoch in seen] == [1, 3, 7]
     assert [(run.epoch, run.ended) for run in runs if run.ended] == [(15, {"exhausted": 1})]
     with pytest.raises(WiringError, match="ack_route"):
@@ -368,7 +387,8 @@ def test_m76_it_is_tried_again_after_the_backoff_until_exhausted() -> None:
         graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=Retry(then=Stop()))
 
 
-def test_m76_an_acknowledgement_ends_it() -> None:
+@pytest.mark.covers("M76")
+def test_an_acknowledgement_ends_it() -> None:
     graph = Graph()
     seen = sent(graph)
     graph.writes.publish(TARGET, 1, ack_route=ACKS, retry=Retry(4, backoff=0))
@@ -378,12 +398,14 @@ def test_m76_an_acknowledgement_ends_it() -> None:
     assert len(seen) == 1
 
 
-def test_m76_pauses_double_up_to_their_limit() -> None:
+@pytest.mark.covers("M76")
+def test_pauses_double_up_to_their_limit() -> None:
     retry = Retry(5, backoff=4, backoff_max=20)
     assert [retry.pause(attempt) for attempt in range(1, 6)] == [4, 8, 16, 20, 20]
 
 
-def test_m77_the_scheduler_follows_an_epoch_route() -> None:
+@pytest.mark.covers("M77")
+def test_the_scheduler_follows_an_epoch_route() -> None:
     graph = Graph()
     seen = sent(graph)
     graph.writes.scheduler().follow(EPOCHS)
@@ -396,7 +418,8 @@ def test_m77_the_scheduler_follows_an_epoch_route() -> None:
 # M78 control loops
 
 
-def test_m78_an_epoch_reads_one_moment_and_writes_after_it() -> None:
+@pytest.mark.covers("M78")
+def test_an_epoch_reads_one_moment_and_writes_after_it() -> None:
     graph, binding, shadow = bound()
     shadow.report(10)
     frames: list[tuple[int, int]] = []
@@ -422,7 +445,8 @@ def test_m78_an_epoch_reads_one_moment_and_writes_after_it() -> None:
         loop.run(3)
 
 
-def test_m78_missing_and_old_inputs_follow_the_declared_policy() -> None:
+@pytest.mark.covers("M78")
+def test_missing_and_old_inputs_follow_the_declared_policy() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
     kwargs: Any = {"reads": [SEEN], "writes": [TARGET], "step": lambda frame: {TARGET: frame[SEEN]}}
@@ -448,7 +472,8 @@ def test_m78_missing_and_old_inputs_follow_the_declared_policy() -> None:
         graph.writes.control_loop("x", **kwargs | {"missing": "guess"})
 
 
-def test_m78_a_function_that_fails_or_writes_elsewhere_writes_nothing() -> None:
+@pytest.mark.covers("M78")
+def test_a_function_that_fails_or_writes_elsewhere_writes_nothing() -> None:
     graph = Graph()
     graph.publish(SEEN, 0)
     bad: Any = {TARGET: 1, DEAD: 2}
@@ -460,7 +485,8 @@ def test_m78_a_function_that_fails_or_writes_elsewhere_writes_nothing() -> None:
     assert loop.status().failed == 1
 
 
-def test_m78_epochs_do_not_overlap() -> None:
+@pytest.mark.covers("M78")
+def test_epochs_do_not_overlap() -> None:
     graph = Graph()
     graph.publish(SEEN, 0)
     inside = threading.Event()
@@ -484,7 +510,8 @@ def test_m78_epochs_do_not_overlap() -> None:
 # M79 read, then write in the next epoch
 
 
-def test_m79_results_wait_for_the_next_epoch_and_a_loop_runs_once_for_each() -> None:
+@pytest.mark.covers("M79")
+def test_results_wait_for_the_next_epoch_and_a_loop_runs_once_for_each() -> None:
     graph = Graph()
     step = ReadThenWriteNextEpochStep.map("count", SEEN, TARGET, lambda value: value + 1)
     operator = step.install(graph)
@@ -504,7 +531,8 @@ def test_m79_results_wait_for_the_next_epoch_and_a_loop_runs_once_for_each() -> 
 # M80 loops
 
 
-def test_m80_a_loop_through_a_write_is_refused_unless_something_cuts_it() -> None:
+@pytest.mark.covers("M80")
+def test_a_loop_through_a_write_is_refused_unless_something_cuts_it() -> None:
     graph, binding, shadow = bound()
     shadow.device(lambda value: value)
     with pytest.raises(WiringError, match="cycle"):
@@ -518,7 +546,8 @@ def test_m80_a_loop_through_a_write_is_refused_unless_something_cuts_it() -> Non
     assert other == binding.request
 
 
-def test_m80_an_ack_boundary_waits_for_its_own_acknowledgement() -> None:
+@pytest.mark.covers("M80")
+def test_an_ack_boundary_waits_for_its_own_acknowledgement() -> None:
     graph, binding, shadow = bound()
     requests: list[Event[int]] = []
     graph.observe(binding.request, requests.append)
@@ -536,7 +565,8 @@ def test_m80_an_ack_boundary_waits_for_its_own_acknowledgement() -> None:
         graph.writes.await_ack(TARGET, power(acknowledged=False))
 
 
-def test_m80_an_ack_boundary_cuts_a_loop() -> None:
+@pytest.mark.covers("M80")
+def test_an_ack_boundary_cuts_a_loop() -> None:
     graph, binding, shadow = bound()
     graph.writes.await_ack(binding.effective, binding)
     shadow.device(lambda value: min(value + 1, 5))
@@ -554,7 +584,8 @@ def test_m80_an_ack_boundary_cuts_a_loop() -> None:
 # graph.write, and taking loops off
 
 
-def test_m71_write_asks_through_the_binding_and_refuses_what_is_not_bound() -> None:
+@pytest.mark.covers("M71")
+def test_write_asks_through_the_binding_and_refuses_what_is_not_bound() -> None:
     graph, binding, shadow = bound()
     targets: list[Any] = [binding, shadow, binding.request]
     for place, target in enumerate(targets):
@@ -573,7 +604,8 @@ def test_m71_write_asks_through_the_binding_and_refuses_what_is_not_bound() -> N
     assert graph.flow.published(binding.request) == 3
 
 
-def test_m75_a_write_with_guards_waits_for_them_and_for_the_bindings_acknowledgement() -> None:
+@pytest.mark.covers("M75")
+def test_a_write_with_guards_waits_for_them_and_for_the_bindings_acknowledgement() -> None:
     graph, binding, shadow = bound()
     graph.writes.request(binding, 50, not_before_epoch=2, retry=Retry(2, backoff=0))
     graph.writes.run()
@@ -584,7 +616,8 @@ def test_m75_a_write_with_guards_waits_for_them_and_for_the_bindings_acknowledge
     assert graph.writes.run().ended == {"acknowledged": 1}
 
 
-def test_m78_a_closed_loop_is_out_of_the_graph_and_follows_nothing() -> None:
+@pytest.mark.covers("M78")
+def test_a_closed_loop_is_out_of_the_graph_and_follows_nothing() -> None:
     graph = Graph()
     graph.publish(SEEN, 1)
     with graph.writes.control_loop(

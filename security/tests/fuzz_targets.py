@@ -1,4 +1,4 @@
-"""The fuzz targets of this room. `tools/fuzz.py` runs them.
+"""The fuzz targets of this package. `tools/fuzz.py` runs them.
 
 A target takes bytes, and returns a text that describes how they were refused. The fuzzer uses this text to find inputs that reach
 later checks. Accepted input must be a valid one, or have the same meaning when it is encoded again. Any other error is a bug.

@@ -127,7 +127,8 @@ def test_the_old_epoch_is_taken_during_the_overlap_and_refused_after_it(mesh: Me
     row.refuses(backdated, "epoch")
 
 
-def test_hw29_unknown_and_far_epochs_are_refused_without_trying_a_key(mesh: Mesh) -> None:
+@pytest.mark.covers("HW29")
+def test_unknown_and_far_epochs_are_refused_without_trying_a_key(mesh: Mesh) -> None:
     row = Row(mesh)
 
     def named(vector: tuple[int, ...]) -> bytes:
@@ -146,7 +147,8 @@ def test_hw29_unknown_and_far_epochs_are_refused_without_trying_a_key(mesh: Mesh
     row.refuses(following, "sig")
 
 
-def test_hk01_to_hk04_weak_and_wrong_keys_are_refused_at_enrolment(mesh: Mesh) -> None:
+@pytest.mark.covers("HK1", "HK2", "HK3", "HK4")
+def test_weak_and_wrong_keys_are_refused_at_enrolment(mesh: Mesh) -> None:
     rng = random.Random(5)
     p = 2**255 - 19
     weak = [bytes(32), bytes([1]) + bytes(31), (p - 1).to_bytes(32, "little"), p.to_bytes(32, "little")]
@@ -165,7 +167,8 @@ def test_hk01_to_hk04_weak_and_wrong_keys_are_refused_at_enrolment(mesh: Mesh) -
             assert found == "key"
 
 
-def test_hk05_a_packet_for_another_is_not_unwrapped(mesh: Mesh) -> None:
+@pytest.mark.covers("HK5")
+def test_a_packet_for_another_is_not_unwrapped(mesh: Mesh) -> None:
     for _ in range(VARIANTS):
         packet = mesh.packet(mesh.hub)
         held = mesh.outsider.keyring.held()
@@ -176,7 +179,8 @@ def test_hk05_a_packet_for_another_is_not_unwrapped(mesh: Mesh) -> None:
         assert mesh.outsider.keyring.held() == held
 
 
-def test_hk06_a_packet_that_no_voter_signed_is_refused(mesh: Mesh) -> None:
+@pytest.mark.covers("HK6")
+def test_a_packet_that_no_voter_signed_is_refused(mesh: Mesh) -> None:
     rng = random.Random(7)
     packet = mesh.packet(mesh.hub)
     held = mesh.hub.keyring.held()
@@ -192,7 +196,8 @@ def test_hk06_a_packet_that_no_voter_signed_is_refused(mesh: Mesh) -> None:
         assert mesh.hub.keyring.held() == held
 
 
-def test_hk07_a_second_key_for_one_epoch_is_refused(mesh: Mesh) -> None:
+@pytest.mark.covers("HK7")
+def test_a_second_key_for_one_epoch_is_refused(mesh: Mesh) -> None:
     for _ in range(VARIANTS):
         other = KeyTree.generate(CLUSTER)
         packet = other.packet(mesh.voter.keys, mesh.voter.identity, mesh.hub.identity, mesh.hub.grants, hlc=1)
@@ -202,7 +207,8 @@ def test_hk07_a_second_key_for_one_epoch_is_refused(mesh: Mesh) -> None:
     Row(mesh).traffic_flows()
 
 
-def test_hk07_a_key_that_a_majority_did_not_commit_to_is_refused(mesh: Mesh) -> None:
+@pytest.mark.covers("HK7")
+def test_a_key_that_a_majority_did_not_commit_to_is_refused(mesh: Mesh) -> None:
     mesh.rotate(())
     fresh = Keyring(mesh.hub.keys, mesh.hub.identity)
     fresh.set_epochs(mesh.epochs, 1, NOW_MS)
@@ -221,7 +227,8 @@ def test_hk07_a_key_that_a_majority_did_not_commit_to_is_refused(mesh: Mesh) -> 
     assert fresh.install(mesh.packet(mesh.hub), mesh.voters) == 2
 
 
-def test_hk08_a_rollback_to_an_old_epoch_is_refused(mesh: Mesh) -> None:
+@pytest.mark.covers("HK8")
+def test_a_rollback_to_an_old_epoch_is_refused(mesh: Mesh) -> None:
     old = Epochs()
     for _ in range(3):
         mesh.rotate(FAMILY)
@@ -238,7 +245,8 @@ def test_hk08_a_rollback_to_an_old_epoch_is_refused(mesh: Mesh) -> None:
     Row(mesh).refuses(rolled_back, "epoch")
 
 
-def test_hk13_a_subkey_ends_and_the_next_generation_begins(mesh: Mesh) -> None:
+@pytest.mark.covers("HK13")
+def test_a_subkey_ends_and_the_next_generation_begins(mesh: Mesh) -> None:
     def standing(frame: EventFrame) -> tuple[int, int]:
         mesh.hub.opener.open_events("d", SECRET, frame.whole())
         header = Header.parse(frame.raw_header)

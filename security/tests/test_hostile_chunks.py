@@ -88,7 +88,8 @@ def lies(mesh: Mesh, digest: bytes) -> Iterator[bytes]:
     yield chunk(mesh, 0, 0, digest, full, last=True)
 
 
-def test_hw35_a_chunk_that_does_not_fit_is_refused_and_the_whole_goes_on(mesh: Mesh) -> None:
+@pytest.mark.covers("HW35")
+def test_a_chunk_that_does_not_fit_is_refused_and_the_whole_goes_on(mesh: Mesh) -> None:
     honest = bytes(4) + os.urandom(CHUNK_BYTES * 2)
     digest = hashlib.sha256(honest).digest()
     parts = [honest[at : at + CHUNK_BYTES] for at in range(0, len(honest), CHUNK_BYTES)]
@@ -108,7 +109,8 @@ def test_hw35_a_chunk_that_does_not_fit_is_refused_and_the_whole_goes_on(mesh: M
     assert found.payload == honest[4:]
 
 
-def test_hw35_a_whole_that_is_not_what_its_chunks_said_is_refused_and_gone(mesh: Mesh) -> None:
+@pytest.mark.covers("HW35")
+def test_a_whole_that_is_not_what_its_chunks_said_is_refused_and_gone(mesh: Mesh) -> None:
     opener = mesh.hub.opener
     for number in range(VARIANTS):
         seq = 10 + number
@@ -120,7 +122,8 @@ def test_hw35_a_whole_that_is_not_what_its_chunks_said_is_refused_and_gone(mesh:
     Row(mesh).refuses([chunk(mesh, 0, 1, hashlib.sha256(long).digest(), long, last=True, seq=500)], "chunk")
 
 
-def test_hw35_ten_thousand_wholes_under_way_stay_bounded(mesh: Mesh) -> None:
+@pytest.mark.covers("HW35")
+def test_ten_thousand_wholes_under_way_stay_bounded(mesh: Mesh) -> None:
     chunks = Reassembly()
     part = bytes(CHUNK_BYTES)
     for number in range(10_000):

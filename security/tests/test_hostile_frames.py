@@ -54,18 +54,21 @@ def resigned(party: Party, raw: bytes) -> bytes:
     )
 
 
-def test_hw09_an_empty_frame_is_short(row: Row) -> None:
+@pytest.mark.covers("HW9")
+def test_an_empty_frame_is_short(row: Row) -> None:
     assert row.refuses([b""] * VARIANTS, "short") == VARIANTS
 
 
-def test_hw10_every_truncation_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW10")
+def test_every_truncation_is_refused(row: Row, mesh: Mesh) -> None:
     raw = mesh.edge.seal().whole()
     assert row.refuses((raw[:size] for size in range(1, HEADER)), "short", "magic") == HEADER - 1
     assert row.refuses((raw[:size] for size in range(HEADER, len(raw))), "short") >= VARIANTS
     assert row.refuses((os.urandom(row.rng.randrange(96)) for _ in range(VARIANTS)), "short", "magic")
 
 
-def test_hw11_every_flipped_bit_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW11")
+def test_every_flipped_bit_is_refused(row: Row, mesh: Mesh) -> None:
     raw = mesh.edge.seal().whole()
     flips = (row.changed(raw, bit // 8, raw[bit // 8] ^ 1 << bit % 8) for bit in range(8 * len(raw)))
     accepted = 0
@@ -82,13 +85,15 @@ def test_hw11_every_flipped_bit_is_refused(row: Row, mesh: Mesh) -> None:
     )
 
 
-def test_hw12_another_magic_or_version_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW12")
+def test_another_magic_or_version_is_refused(row: Row, mesh: Mesh) -> None:
     raw = mesh.edge.seal().whole()
     row.refuses((row.changed(raw, place, value) for place in (0, 1) for value in range(64)), "magic")
     row.refuses((row.changed(raw, 2, value) for value in range(256) if value != 1), "version")
 
 
-def test_hw13_a_reserved_flag_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW13")
+def test_a_reserved_flag_is_refused(row: Row, mesh: Mesh) -> None:
     raw = mesh.edge.seal().whole()
     row.refuses(
         (row.changed(mesh.edge.seal().whole(), 3, raw[3] | value) for value in range(256) if value & 0xE0),
@@ -96,12 +101,14 @@ def test_hw13_a_reserved_flag_is_refused(row: Row, mesh: Mesh) -> None:
     )
 
 
-def test_hw14_an_unknown_suite_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW14")
+def test_an_unknown_suite_is_refused(row: Row, mesh: Mesh) -> None:
     raw = mesh.edge.seal().whole()
     row.refuses((row.changed(raw, 4, value) for value in range(256) if value != raw[4]), "suite")
 
 
-def test_hw15_reserved_bytes_and_lengths_past_the_end_are_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW15")
+def test_reserved_bytes_and_lengths_past_the_end_are_refused(row: Row, mesh: Mesh) -> None:
     raw = mesh.edge.seal().whole()
     row.refuses((row.changed(raw, 94, *struct.pack(">H", value)) for value in range(1, 1 + VARIANTS)), "ext")
     lengths = [row.rng.randrange(2**16, 2**32) for _ in range(VARIANTS)]
@@ -110,13 +117,15 @@ def test_hw15_reserved_bytes_and_lengths_past_the_end_are_refused(row: Row, mesh
     row.refuses((raw + os.urandom(count) for count in range(1, 1 + VARIANTS)), "ext")
 
 
-def test_hw17_a_frame_of_one_route_is_refused_on_another(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW17")
+def test_a_frame_of_one_route_is_refused_on_another(row: Row, mesh: Mesh) -> None:
     row.refuses((mesh.edge.seal(OTHER).whole() for _ in range(VARIANTS)), "route")
     # Its tag made to fit: the signature still names the route it was made for.
     row.refuses((row.changed(mesh.edge.seal(OTHER).whole(), 8, *SECRET.tag) for _ in range(VARIANTS)), "sig")
 
 
-def test_hw18_a_frame_is_taken_once_in_the_window_and_below_it(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW18")
+def test_a_frame_is_taken_once_in_the_window_and_below_it(row: Row, mesh: Mesh) -> None:
     frames = [mesh.edge.seal().whole() for _ in range(1500)]
     order = frames[-VARIANTS:]
     row.rng.shuffle(order)
@@ -127,7 +136,8 @@ def test_hw18_a_frame_is_taken_once_in_the_window_and_below_it(row: Row, mesh: M
     row.refuses(frames[200:400], "replay")
 
 
-def test_hw19_sequence_zero_and_the_last_counter_are_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW19")
+def test_sequence_zero_and_the_last_counter_are_refused(row: Row, mesh: Mesh) -> None:
     row.refuses((mesh.edge.seal(first_seq=0).whole() for _ in range(VARIANTS)), "replay")
     row.refuses((mesh.edge.seal(count=0).whole() for _ in range(VARIANTS)), "replay")
     last = (
@@ -145,7 +155,8 @@ def test_hw19_sequence_zero_and_the_last_counter_are_refused(row: Row, mesh: Mes
     assert not again.guarded
 
 
-def test_hw20_a_sequence_jump_beyond_the_limit_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW20")
+def test_a_sequence_jump_beyond_the_limit_is_refused(row: Row, mesh: Mesh) -> None:
     """A smaller jump is accepted, and the skipped numbers are counted as lost."""
     mesh.hub.opener.open_events("d", SECRET, mesh.edge.seal(first_seq=2**20).whole())
     start = 2**20 + SEQ_GAP_MAX
@@ -157,11 +168,13 @@ def test_hw20_a_sequence_jump_beyond_the_limit_is_refused(row: Row, mesh: Mesh) 
 @pytest.mark.parametrize(
     ("at_ms", "reason"), [(NOW_MS + 315_360_000_000, "clock"), (0, "clock"), (NOW_MS - 70_000, "age")]
 )
-def test_hw23_a_clock_of_another_time_is_refused(row: Row, mesh: Mesh, at_ms: int, reason: str) -> None:
+@pytest.mark.covers("HW23")
+def test_a_clock_of_another_time_is_refused(row: Row, mesh: Mesh, at_ms: int, reason: str) -> None:
     row.refuses((mesh.edge.seal(hlc=(at_ms << 16) + low).whole() for low in range(VARIANTS)), reason)
 
 
-def test_hw24_a_stripped_signature_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW24")
+def test_a_stripped_signature_is_refused(row: Row, mesh: Mesh) -> None:
     def stripped() -> bytes:
         raw = mesh.edge.seal().whole()
         return row.changed(raw, 3, raw[3] & ~8)
@@ -170,11 +183,13 @@ def test_hw24_a_stripped_signature_is_refused(row: Row, mesh: Mesh) -> None:
     row.refuses((stripped()[:-SIGNATURE] for _ in range(VARIANTS)), "unsigned")
 
 
-def test_hw25_the_signature_of_another_member_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW25")
+def test_the_signature_of_another_member_is_refused(row: Row, mesh: Mesh) -> None:
     row.refuses((resigned(mesh.hub, mesh.edge.seal().whole()) for _ in range(VARIANTS)), "sig")
 
 
-def test_hw26_a_non_canonical_signature_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW26")
+def test_a_non_canonical_signature_is_refused(row: Row, mesh: Mesh) -> None:
     def stretched() -> bytes:
         raw = mesh.edge.seal().whole()
         s = int.from_bytes(raw[-32:], "little") + ORDER
@@ -183,7 +198,8 @@ def test_hw26_a_non_canonical_signature_is_refused(row: Row, mesh: Mesh) -> None
     row.refuses((stretched() for _ in range(VARIANTS)), "sig")
 
 
-def test_hw27_a_cut_tag_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW27")
+def test_a_cut_tag_is_refused(row: Row, mesh: Mesh) -> None:
     def cut(raw: bytes) -> bytes:
         meta_len, payload_len = struct.unpack_from(">II", raw, 64)
         header = raw[:68] + struct.pack(">I", payload_len - 4) + raw[72:HEADER]
@@ -193,7 +209,8 @@ def test_hw27_a_cut_tag_is_refused(row: Row, mesh: Mesh) -> None:
     row.refuses((mesh.edge.seal().whole()[:-4] for _ in range(VARIANTS)), "short")
 
 
-def test_hw28_a_section_under_another_key_of_the_same_frame_is_refused(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW28")
+def test_a_section_under_another_key_of_the_same_frame_is_refused(row: Row, mesh: Mesh) -> None:
     """A ciphertext can be made for two keys. The commitment in the associated data prevents that."""
 
     def under_another_key() -> bytes:
@@ -222,7 +239,8 @@ def bombs() -> list[bytes]:
     ]
 
 
-def test_hw31_to_hw33_a_compressed_section_is_bounded_whole_and_alone(row: Row, mesh: Mesh) -> None:
+@pytest.mark.covers("HW31", "HW32", "HW33")
+def test_a_compressed_section_is_bounded_whole_and_alone(row: Row, mesh: Mesh) -> None:
     for data in bombs():
         assert refused_as(lambda data=data: unpack(data)) == "inflate"  # type: ignore[misc]
     assert len(unpack(zstandard.ZstdCompressor().compress(bytes(SECTION_BYTES_MAX)))) == SECTION_BYTES_MAX
@@ -238,7 +256,8 @@ def _with_section(mesh: Mesh, compressed: bytes) -> bytes:
         return mesh.edge.seal(payload=b"the payload" + bytes(len(compressed)), compress=True).whole()
 
 
-def test_hw34_a_batch_that_is_none_changes_nothing() -> None:
+@pytest.mark.covers("HW34")
+def test_a_batch_that_is_none_changes_nothing() -> None:
     graph = Graph()
     r = route("edge", "vault", "secret", schema=Schema.str())
     inlet = graph.links.inlet(r, name="bridge")

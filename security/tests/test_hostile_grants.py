@@ -107,7 +107,8 @@ def many(make: Callable[[], Grant]) -> Iterable[bytes]:
     return (make().raw for _ in range(VARIANTS))
 
 
-def test_hg01_any_flipped_bit_in_any_link_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG1")
+def test_any_flipped_bit_in_any_link_is_refused(bench: Bench) -> None:
     raw = bench.child().raw
     flips = (
         raw[:at] + bytes([raw[at] ^ 1 << bench.rng.randrange(8)]) + raw[at + 1 :] for at in range(len(raw))
@@ -116,7 +117,8 @@ def test_hg01_any_flipped_bit_in_any_link_is_refused(bench: Bench) -> None:
     assert bench.refuses(flips, *reasons, "attenuation", "delegate") >= VARIANTS
 
 
-def test_hg02_a_root_that_is_not_pinned_is_refused_before_any_signature(bench: Bench) -> None:
+@pytest.mark.covers("HG2")
+def test_a_root_that_is_not_pinned_is_refused_before_any_signature(bench: Bench) -> None:
     stranger = Ed25519PrivateKey.generate()
     bench.refuses(many(lambda: bench.link(stranger, bench.pub(bench.holder))), "root")
     garbage = bench.link(stranger, bench.pub(bench.holder)).raw[:-64] + bytes(64)
@@ -133,13 +135,15 @@ def test_hg02_a_root_that_is_not_pinned_is_refused_before_any_signature(bench: B
         ("read.logical.edge.vault.>", "read.logical.edge.vaul.>"),
     ],
 )
-def test_hg03_a_wider_pattern_is_refused(bench: Bench, above: str, below: str) -> None:
+@pytest.mark.covers("HG3")
+def test_a_wider_pattern_is_refused(bench: Bench, above: str, below: str) -> None:
     parent = bench.root(capabilities=(Capability(ALL, above),))
     wider = (Capability(Action.META_READ, below),)
     bench.refuses(many(lambda: bench.child(parent, capabilities=wider)), "attenuation")
 
 
-def test_hg04_an_added_action_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG4")
+def test_an_added_action_is_refused(bench: Bench) -> None:
     added = [action for action in Action if not action & ALL]
     raws = (
         bench.child(capabilities=(Capability(READ | bench.rng.choice(added), WIDE),)).raw
@@ -148,14 +152,16 @@ def test_hg04_an_added_action_is_refused(bench: Bench) -> None:
     bench.refuses(raws, "attenuation")
 
 
-def test_hg05_a_child_outside_its_parents_time_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG5")
+def test_a_child_outside_its_parents_time_is_refused(bench: Bench) -> None:
     late = (bench.child(not_after_ms=NOW_MS + 60_001 + extra).raw for extra in range(VARIANTS))
     bench.refuses(late, "time")
     early = (bench.child(not_before_ms=NOW_MS - 1001 - extra).raw for extra in range(VARIANTS))
     bench.refuses(early, "time")
 
 
-def test_hg06_depth_must_shrink_and_chains_end_at_four(bench: Bench) -> None:
+@pytest.mark.covers("HG6")
+def test_depth_must_shrink_and_chains_end_at_four(bench: Bench) -> None:
     bench.refuses((bench.child(depth_left=2 + extra).raw for extra in range(VARIANTS)), "depth")
     four = bench.child(bench.root(depth_left=9), depth_left=8)
     for depth in (7, 6):
@@ -168,12 +174,14 @@ def test_hg06_depth_must_shrink_and_chains_end_at_four(bench: Bench) -> None:
     bench.refuses([loop.raw + loop.links[-1].raw] * VARIANTS, "depth")
 
 
-def test_hg07_an_issuer_without_delegate_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG7")
+def test_an_issuer_without_delegate_is_refused(bench: Bench) -> None:
     parent = bench.root(capabilities=(Capability(READ, WIDE),))
     bench.refuses(many(lambda: bench.child(parent, capabilities=(Capability(READ, WIDE),))), "delegate")
 
 
-def test_hg08_times_that_do_not_hold_are_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG8")
+def test_times_that_do_not_hold_are_refused(bench: Bench) -> None:
     over = (
         bench.root(not_before_ms=NOW_MS - LIFE_MS, not_after_ms=NOW_MS - SKEW_MS - 1 - by).raw
         for by in range(VARIANTS)
@@ -187,7 +195,8 @@ def test_hg08_times_that_do_not_hold_are_refused(bench: Bench) -> None:
     bench.mesh.book.add(edge, NOW_MS)
 
 
-def test_hg09_a_grant_of_another_mesh_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG9")
+def test_a_grant_of_another_mesh_is_refused(bench: Bench) -> None:
     other = Mesh()
     bench.refuses([other.hub.grant.raw] * VARIANTS, "root")
     from meshfold.security import Authority
@@ -206,7 +215,8 @@ def test_hg09_a_grant_of_another_mesh_is_refused(bench: Bench) -> None:
     bench.refuses(strays, "cluster")
 
 
-def test_hg12_a_revoked_link_ancestor_or_key_no_longer_allows(bench: Bench) -> None:
+@pytest.mark.covers("HG12")
+def test_a_revoked_link_ancestor_or_key_no_longer_allows(bench: Bench) -> None:
     picks: tuple[Callable[[Grant], bytes], ...] = (
         lambda grant: grant.links[-1].hash,
         lambda grant: grant.links[0].hash,
@@ -226,7 +236,8 @@ def test_hg12_a_revoked_link_ancestor_or_key_no_longer_allows(bench: Bench) -> N
         assert mesh.book.decide(mesh.hub.identity.tag, Action.META_READ, SECRET).allowed
 
 
-def test_hg13_an_older_policy_is_refused_and_the_epoch_stays(bench: Bench) -> None:
+@pytest.mark.covers("HG13")
+def test_an_older_policy_is_refused_and_the_epoch_stays(bench: Bench) -> None:
     mesh = Mesh()
     mesh.book.set_policy(Policy(2**20, frozenset()))
     for _ in range(VARIANTS):
@@ -235,7 +246,8 @@ def test_hg13_an_older_policy_is_refused_and_the_epoch_stays(bench: Bench) -> No
         assert mesh.book.policy == Policy(2**20, frozenset())
 
 
-def test_hg15_what_is_not_canonical_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG15")
+def test_what_is_not_canonical_is_refused(bench: Bench) -> None:
     raw = bench.root().raw
     flags = (raw[:3] + bytes([value]) + raw[4:] for value in range(1, 256))
     bench.refuses(flags, "format")
@@ -252,7 +264,8 @@ def test_hg15_what_is_not_canonical_is_refused(bench: Bench) -> None:
     bench.refuses(more, "depth")
 
 
-def test_hg16_sizes_are_checked_before_any_signature(bench: Bench) -> None:
+@pytest.mark.covers("HG16")
+def test_sizes_are_checked_before_any_signature(bench: Bench) -> None:
     raw = bench.root().raw
     counts = (raw[:155] + bytes([count]) + raw[156:] for count in (0, *range(33, 256)))
     assert bench.refuses(counts, "size") >= VARIANTS
@@ -268,7 +281,8 @@ BAD = (
 )
 
 
-def test_hg17_a_pattern_of_other_tokens_is_refused(bench: Bench) -> None:
+@pytest.mark.covers("HG17")
+def test_a_pattern_of_other_tokens_is_refused(bench: Bench) -> None:
     for pattern in BAD:
         assert refused_as(lambda pattern=pattern: check_pattern(pattern)) in ("pattern", "size"), pattern  # type: ignore[misc]
     raw = bench.root().raw
@@ -281,7 +295,8 @@ def test_hg17_a_pattern_of_other_tokens_is_refused(bench: Bench) -> None:
     bench.refuses((spoiled() for _ in range(VARIANTS)), "pattern", "format")
 
 
-def test_hg18_and_hg19_payload_and_metadata_are_apart() -> None:
+@pytest.mark.covers("HG18", "HG19")
+def test_payload_and_metadata_are_apart() -> None:
     from meshfold.core.errors import KeyMissing
     from parties import Party
 
@@ -301,7 +316,8 @@ def test_hg18_and_hg19_payload_and_metadata_are_apart() -> None:
     assert payload.keyring.key_for("d", SECRET)
 
 
-def test_hg26_negative_answers_cost_no_signature(bench: Bench) -> None:
+@pytest.mark.covers("HG26")
+def test_negative_answers_cost_no_signature(bench: Bench) -> None:
     """Grants of other authorities, and known invalid ones, are refused without checking a signature."""
     mesh = bench.mesh
     before = mesh.book.verifications
@@ -313,7 +329,8 @@ def test_hg26_negative_answers_cost_no_signature(bench: Bench) -> None:
     assert mesh.book.verifications == before + 1
 
 
-def test_hw15_and_hw16_caveats_are_strict(bench: Bench) -> None:
+@pytest.mark.covers("HW15", "HW16")
+def test_caveats_are_strict(bench: Bench) -> None:
     events = Caveat(CaveatKind.EVENTS_PER_S, (100,))
     good = encode_caveats((events, Caveat(CaveatKind.OPEN_BYTES, (1 << 20,))))
     assert decode_caveats(good)[0] == events
@@ -349,7 +366,8 @@ def proof_of(mesh: Mesh, keys: Any, challenges: Any, **changes: Any) -> tuple[by
     }
 
 
-def test_hg10_a_stolen_grant_without_its_key_proves_nothing(bench: Bench) -> None:
+@pytest.mark.covers("HG10")
+def test_a_stolen_grant_without_its_key_proves_nothing(bench: Bench) -> None:
     mesh = bench.mesh
     challenges = Challenges(CLUSTER, mesh.voter.keys.node_pub)
     for _ in range(VARIANTS):
@@ -369,7 +387,8 @@ def test_hg10_a_stolen_grant_without_its_key_proves_nothing(bench: Bench) -> Non
     challenges.check(proof, **told)
 
 
-def test_hg11_a_proof_is_taken_once_in_time_and_from_its_subject(bench: Bench) -> None:
+@pytest.mark.covers("HG11")
+def test_a_proof_is_taken_once_in_time_and_from_its_subject(bench: Bench) -> None:
     mesh = bench.mesh
     challenges = Challenges(CLUSTER, mesh.voter.keys.node_pub)
     for _ in range(VARIANTS):

@@ -47,7 +47,8 @@ SPOILS: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("name", ["sign.key", "wrap.key", "login.key"])
 @pytest.mark.parametrize("how", list(SPOILS))
-def test_hk11_a_key_file_that_is_not_a_private_file_of_32_bytes_is_refused(
+@pytest.mark.covers("HK11")
+def test_a_key_file_that_is_not_a_private_file_of_32_bytes_is_refused(
     tmp_path: Path, name: str, how: str
 ) -> None:
     keys = NodeKeys.generate()
@@ -59,7 +60,8 @@ def test_hk11_a_key_file_that_is_not_a_private_file_of_32_bytes_is_refused(
     assert name in str(caught.value)
 
 
-def test_hk11_the_words_of_the_refusal_hold_no_byte_of_the_file(tmp_path: Path) -> None:
+@pytest.mark.covers("HK11")
+def test_the_words_of_the_refusal_hold_no_byte_of_the_file(tmp_path: Path) -> None:
     path = tmp_path / "sign.key"
     path.write_bytes(b"not-a-key-but-somebody's-password")
     path.chmod(0o600)
@@ -68,7 +70,8 @@ def test_hk11_the_words_of_the_refusal_hold_no_byte_of_the_file(tmp_path: Path) 
     assert "password" not in str(caught.value)
 
 
-def test_hk09_a_broker_that_chooses_its_nonce_gets_no_signature_of_the_identity() -> None:
+@pytest.mark.covers("HK9")
+def test_a_broker_that_chooses_its_nonce_gets_no_signature_of_the_identity() -> None:
     """The server chooses what the login key signs, so its signatures are valid for nothing else."""
     mesh = Mesh()
     keys = mesh.edge.keys

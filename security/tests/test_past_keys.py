@@ -86,7 +86,8 @@ class Past:
         return found
 
 
-def test_hg21_replay_read_opens_its_range_of_epochs_and_nothing_else() -> None:
+@pytest.mark.covers("HG21")
+def test_replay_read_opens_its_range_of_epochs_and_nothing_else() -> None:
     past = Past()
     rng = random.Random(seed := random.randrange(2**32))
     ranges = [(first, last) for first in range(ROUNDS + 2) for last in range(first, ROUNDS + 2)]

@@ -90,7 +90,8 @@ def test_any_flipped_bit_of_a_record_is_refused(voters: Voters) -> None:
     assert saved == [], f"seed {seed}"
 
 
-def test_hg13_an_older_policy_changes_nothing_and_is_counted(voters: Voters) -> None:
+@pytest.mark.covers("HG13")
+def test_an_older_policy_changes_nothing_and_is_counted(voters: Voters) -> None:
     saved: list[bytes] = []
     keeper = keeper_of(voters, saved)
     old = [voters.record(epoch, index) for epoch in range(1, 11) for index in range(10)]
@@ -115,7 +116,8 @@ def test_a_far_jump_needs_the_answer_to_a_nonce(voters: Voters) -> None:
     assert keeper.take(voters.record(2 * JUMP_MAX + 1, 2), 0)
 
 
-def test_hg14_without_a_fresh_word_nothing_new_opens_and_after_the_grace_nothing_goes_on(
+@pytest.mark.covers("HG14")
+def test_without_a_fresh_word_nothing_new_opens_and_after_the_grace_nothing_goes_on(
     voters: Voters,
 ) -> None:
     keeper = keeper_of(voters)
@@ -130,7 +132,8 @@ def test_hg14_without_a_fresh_word_nothing_new_opens_and_after_the_grace_nothing
     assert keeper.in_grace(GRACE_MS + 1)
 
 
-def test_hw30_a_frame_of_a_policy_superseded_too_long_ago_is_refused(voters: Voters) -> None:
+@pytest.mark.covers("HW30")
+def test_a_frame_of_a_policy_superseded_too_long_ago_is_refused(voters: Voters) -> None:
     mesh = Mesh()
     keeper = keeper_of(voters)
     mesh.hub.opener._keeper = keeper

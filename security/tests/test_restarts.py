@@ -36,7 +36,8 @@ def restarted(party: Party, saved: bytes | None) -> None:
     party.opener.restore_windows(saved)
 
 
-def test_hw18_a_clean_restart_takes_no_frame_twice() -> None:
+@pytest.mark.covers("HW18")
+def test_a_clean_restart_takes_no_frame_twice() -> None:
     mesh = Mesh()
     frames = [mesh.edge.seal().whole() for _ in range(VARIANTS)]
     for raw in frames:
@@ -46,7 +47,8 @@ def test_hw18_a_clean_restart_takes_no_frame_twice() -> None:
     Row(mesh).refuses(frames, "replay")
 
 
-def test_hw18_after_an_unclean_stop_only_what_is_proven_fresh_is_taken() -> None:
+@pytest.mark.covers("HW18")
+def test_after_an_unclean_stop_only_what_is_proven_fresh_is_taken() -> None:
     mesh = Mesh()
     recorded = [mesh.edge.seal().whole() for _ in range(VARIANTS)]
     for raw in recorded:
@@ -158,7 +160,8 @@ class Lives:
         return ""
 
 
-def test_hw21_an_old_life_is_taken_during_the_overlap_and_refused_after_it() -> None:
+@pytest.mark.covers("HW21")
+def test_an_old_life_is_taken_during_the_overlap_and_refused_after_it() -> None:
     lives = Lives()
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"two", b"one-----", NOW_MS + 1000)
@@ -171,7 +174,8 @@ def test_hw21_an_old_life_is_taken_during_the_overlap_and_refused_after_it() -> 
     assert lives.book.fenced == {}
 
 
-def test_hw21_the_opener_refuses_frames_of_an_old_life() -> None:
+@pytest.mark.covers("HW21")
+def test_the_opener_refuses_frames_of_an_old_life() -> None:
     mesh = Mesh()
     mesh.hub.opener.starts.note(
         StartRecord.issue(mesh.edge.keys, CLUSTER, b"newer---", INCARNATION, NOW_MS << 16), 0
@@ -189,7 +193,8 @@ def test_hw21_the_opener_refuses_frames_of_an_old_life() -> None:
     assert mesh.hub.opener.starts.fenced == {}
 
 
-def test_hk10_two_starts_after_one_life_fence_both_until_an_operator_decides() -> None:
+@pytest.mark.covers("HK10")
+def test_two_starts_after_one_life_fence_both_until_an_operator_decides() -> None:
     lives = Lives()
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"two", b"one-----", NOW_MS + 1000)
@@ -211,7 +216,8 @@ def test_hk10_two_starts_after_one_life_fence_both_until_an_operator_decides() -
     assert lives.book.fenced == {}
 
 
-def test_hk10_a_copy_that_began_in_the_place_of_the_life_decided_for_is_refused() -> None:
+@pytest.mark.covers("HK10")
+def test_a_copy_that_began_in_the_place_of_the_life_decided_for_is_refused() -> None:
     lives = Lives()
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"copy", b"one-----", NOW_MS + 1000)
@@ -224,7 +230,8 @@ def test_hk10_a_copy_that_began_in_the_place_of_the_life_decided_for_is_refused(
     assert lives.reason(b"two", NOW_MS + 4000) == ""
 
 
-def test_hk10_a_predecessor_that_goes_on_fences_both() -> None:
+@pytest.mark.covers("HK10")
+def test_a_predecessor_that_goes_on_fences_both() -> None:
     lives = Lives()
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"copy", b"one-----", NOW_MS + 1000)
@@ -233,7 +240,8 @@ def test_hk10_a_predecessor_that_goes_on_fences_both() -> None:
     assert "has replaced it" in lives.book.fenced[lives.keys.tag]
 
 
-def test_hk10_a_plain_restart_is_never_fenced_however_often() -> None:
+@pytest.mark.covers("HK10")
+def test_a_plain_restart_is_never_fenced_however_often() -> None:
     lives = Lives()
     at = NOW_MS
     before = b""
@@ -270,7 +278,8 @@ def test_a_life_whose_clock_is_behind_is_heard_where_stamps_count_for_nothing() 
     lives.book.check(lives.keys.tag, b"two-----", None, NOW_MS, NOW_MS)
 
 
-def test_hk12_a_restored_backup_begins_a_life_of_its_own() -> None:
+@pytest.mark.covers("HK12")
+def test_a_restored_backup_begins_a_life_of_its_own() -> None:
     """The state is older, but the incarnation is new. So no subkey, and no nonce, is used again."""
     mesh = Mesh()
     first = Header.parse(mesh.edge.seal().whole())
@@ -281,7 +290,8 @@ def test_hk12_a_restored_backup_begins_a_life_of_its_own() -> None:
     assert first.incarnation != second.incarnation
 
 
-def test_hk14_a_broken_random_source_makes_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.covers("HK14")
+def test_a_broken_random_source_makes_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
     from meshfold.security import KeyStore, NodeKeys
 
     for broken in (lambda size: bytes(size), lambda size: b"\x07" * size, lambda size: bytes(range(size))):
@@ -344,7 +354,8 @@ def test_a_multiprocessing_child_finds_its_keys_erased() -> None:
     assert all("fork" in line for line in said), said
 
 
-def test_hk10_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_other() -> None:
+@pytest.mark.covers("HK10")
+def test_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_other() -> None:
     mesh = Mesh()
     book = mesh.hub.opener.starts
     tag = mesh.edge.identity.tag

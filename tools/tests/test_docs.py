@@ -53,8 +53,8 @@ def blocks(content: str) -> list[Block]:
 
 
 def documents() -> list[Path]:
-    rooms = [path for path in sorted(ROOT.glob("*/README.md")) if not path.parent.name.startswith(".")]
-    return [*sorted(ROOT.glob("*.md")), *rooms, *sorted((ROOT / "docs").rglob("*.md"))]
+    packages = [path for path in sorted(ROOT.glob("*/README.md")) if not path.parent.name.startswith(".")]
+    return [*sorted(ROOT.glob("*.md")), *packages, *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def with_blocks(kind: str) -> list[Path]:

@@ -14,20 +14,24 @@ SOURCE = {
     "rows": {
         "M1": {"title": "One", "api": "`a`"},
         "M2": {"title": "Two", "api": "`b`", "lacks": "half of it"},
-        "M3": {"title": "Three", "api": "`c`", "elsewhere": "another room"},
+        "M3": {"title": "Three", "api": "`c`", "elsewhere": "another project"},
         "M4": {"title": "Four", "api": "`d`"},
         "R2": {"title": "Five", "api": "`e`"},
     },
 }
 CODE = """
 import pytest
-def test_m1_m2_holds(): ...
+@pytest.mark.covers("M1", "M2", "HW9")
+def test_holds(): ...
+@pytest.mark.covers("M4")
 @pytest.mark.skipif(True, reason="never")
-def test_m4_is_skipped(): ...
+def test_is_skipped(): ...
 class TestX:
-    async def test_m1_again(self): ...
-def test_m1x_is_none(): ...
-def test_r02_holds(): ...
+    @pytest.mark.covers("M1")
+    async def test_again(self): ...
+def test_covers_nothing(): ...
+@pytest.mark.covers("R2")
+def test_actors_hold(): ...
 """
 
 
@@ -42,24 +46,24 @@ def test_states_come_from_tests(rows: dict[str, parity.Row]) -> None:
     assert {key: row.state for key, row in rows.items()} == {
         "M1": "works",
         "M2": "partly: half of it",
-        "M3": "elsewhere: another room",
+        "M3": "elsewhere: another project",
         "M4": "not yet",
         "R2": "works",
     }
-    assert [test.name for test in rows["M1"].tests] == ["test_m1_m2_holds", "test_m1_again"]
+    assert [test.name for test in rows["M1"].tests] == ["test_holds", "test_again"]
     assert "5 rows: 2 works, 1 partly, 1 elsewhere, 1 not yet." in parity.text(SOURCE, rows)
 
 
 def test_a_test_of_an_unknown_row_is_an_error() -> None:
     with pytest.raises(SystemExit, match="M9"):
-        parity.table(SOURCE, [parity.Test("test_m9_what", "core/tests/test_a.py")])
+        parity.table(SOURCE, [parity.Test("test_what", "core/tests/test_a.py", ["M9"])])
 
 
 def test_a_claim_needs_a_test_that_passed(rows: dict[str, parity.Row], tmp_path: Path) -> None:
     results = tmp_path / "results.xml"
     results.write_text(
-        '<testsuite><testcase name="test_m1_m2_holds[a]"/><testcase name="test_m1_m2_holds[b]"><failure/></testcase>'
-        '<testcase name="test_m1_again"/><testcase name="test_r02_holds"/></testsuite>'
+        '<testsuite><testcase name="test_holds[a]"/><testcase name="test_holds[b]"><failure/></testcase>'
+        '<testcase name="test_again"/><testcase name="test_actors_hold"/></testsuite>'
     )
     assert parity.unproven(rows, parity.passed([results])) == ["M2 is claimed, and none of its tests passed"]
 

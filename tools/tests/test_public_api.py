@@ -12,9 +12,9 @@ def test_the_list_is_the_one_of_the_packages() -> None:
     assert listed == public_api.names(), "run tools/public_api.py, and look at what it changed"
 
 
-def test_every_room_has_public_names() -> None:
-    rooms = {name.split(".")[1] for name in public_api.names()}
-    assert rooms == set(public_api.ROOMS)
+def test_every_package_has_public_names() -> None:
+    packages = {name.split(".")[1] for name in public_api.names()}
+    assert packages == set(public_api.PACKAGES)
 
 
 def test_what_a_package_exports_is_read_and_private_packages_are_not(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ def word(at: int, events: int | None, payload_bytes: int | None = None) -> Credi
     return Credit(ME, LIFE, at, events, payload_bytes)
 
 
-def test_s7_the_slowest_reader_decides_and_who_holds_nothing_up_is_not_asked() -> None:
+def test_the_slowest_reader_decides_and_who_holds_nothing_up_is_not_asked() -> None:
     far = RemoteCredit()
     nobody = far.left()
     assert far.take(HUB, "hub", LIFE, word(0, 10))
@@ -45,7 +45,7 @@ def test_s7_the_slowest_reader_decides_and_who_holds_nothing_up_is_not_asked() -
     assert (far.revoked, far.expired) == (4, 0)
 
 
-def test_s7_a_word_that_comes_again_or_late_changes_nothing() -> None:
+def test_a_word_that_comes_again_or_late_changes_nothing() -> None:
     far = RemoteCredit()
     for _ in range(3):
         assert far.take(HUB, "hub", LIFE, word(0, 10))
@@ -54,7 +54,7 @@ def test_s7_a_word_that_comes_again_or_late_changes_nothing() -> None:
     assert far.left()[0] == 2
 
 
-def test_s7_numbers_that_were_skipped_never_make_it_wait_for_ever() -> None:
+def test_numbers_that_were_skipped_never_make_it_wait_for_ever() -> None:
     far = RemoteCredit()
     assert far.take(HUB, "hub", LIFE, word(0, 10))
     far.sent(10, 10)
@@ -67,7 +67,7 @@ def test_s7_numbers_that_were_skipped_never_make_it_wait_for_ever() -> None:
     assert far.left()[0] == 10
 
 
-def test_s7_a_reader_that_answers_no_heartbeat_is_given_up_and_places_are_bounded() -> None:
+def test_a_reader_that_answers_no_heartbeat_is_given_up_and_places_are_bounded() -> None:
     far = RemoteCredit()
     for number in range(READERS_MAX):
         assert far.take(number.to_bytes(8, "big"), str(number), LIFE, word(0, 3))
@@ -92,7 +92,7 @@ def test_a_word_that_is_none_is_refused(change: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_s7_over_a_wire_that_loses_both_ways_no_more_than_a_window_is_on_its_way_and_all_goes_on(
+async def test_over_a_wire_that_loses_both_ways_no_more_than_a_window_is_on_its_way_and_all_goes_on(
     seed: int,
 ) -> None:
     await wire(random.Random(seed))

@@ -97,7 +97,8 @@ async def victim(mesh: LocalMesh) -> AsyncIterator[Victim]:
             await hostile.close()
 
 
-async def test_hw01_a_subject_that_is_no_text_is_counted(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HW1")
+async def test_a_subject_that_is_no_text_is_counted(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
         beats = here.hub.session.runtime.subjects.every("h").encode().removesuffix(b"*")
         # The site of a route is a wildcard of its readers, as a node is of those who hear heartbeats.
@@ -108,14 +109,16 @@ async def test_hw01_a_subject_that_is_no_text_is_counted(mesh: LocalMesh) -> Non
         )
 
 
-async def test_hw02_a_reply_subject_that_is_no_text_is_counted(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HW2")
+async def test_a_reply_subject_that_is_no_text_is_counted(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
         await here.counts(
             b"PUB " + here.subject + b" " + here.spoiled() + b" 1\r\nx\r\n" for _ in range(VARIANTS)
         )
 
 
-async def test_hw03_to_hw05_a_header_block_that_is_none_is_counted(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HW3", "HW4", "HW5")
+async def test_a_header_block_that_is_none_is_counted(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
 
         def headed(block: bytes) -> bytes:
@@ -130,7 +133,8 @@ async def test_hw03_to_hw05_a_header_block_that_is_none_is_counted(mesh: LocalMe
         await here.counts(headed(block) for block in status)
 
 
-async def test_hw06_headers_too_large_are_refused_here_and_end_no_reader(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HW6")
+async def test_headers_too_large_are_refused_here_and_end_no_reader(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
         before = here.hostile.counters().get("sent", 0)
         for extra in range(VARIANTS):
@@ -153,7 +157,8 @@ async def test_hw06_headers_too_large_are_refused_here_and_end_no_reader(mesh: L
         assert here.hub.read(SECRET).counters["delivered"] == delivered + 1
 
 
-async def test_hw07_headers_that_could_split_a_message_are_refused(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HW7")
+async def test_headers_that_could_split_a_message_are_refused(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
         before = here.hostile.counters().get("sent", 0)
         bad: list[dict[str, str]] = []
@@ -173,7 +178,8 @@ async def test_hw07_headers_that_could_split_a_message_are_refused(mesh: LocalMe
         await here.flows()
 
 
-async def test_hw08_a_payload_that_does_not_fit_with_its_headers_is_refused(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HW8")
+async def test_a_payload_that_does_not_fit_with_its_headers_is_refused(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
         limit = here.hostile.max_payload_bytes
         before = here.hostile.counters()

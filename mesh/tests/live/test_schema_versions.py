@@ -55,7 +55,8 @@ async def read(node: Node, r: Route[Any], count: int) -> list[Event[Any]]:
     return found
 
 
-async def test_m6_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh: LocalMesh) -> None:
+@pytest.mark.covers("M6")
+async def test_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh: LocalMesh) -> None:
     old = thermo(V1)
     new = thermo(V2.accepts(V1, convert))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
@@ -91,7 +92,8 @@ async def test_an_event_its_upcaster_refuses_is_counted_and_the_others_go_on(mes
         assert hub.session.runtime.refusals.rejected["schema"] == 1
 
 
-async def test_hs1_a_version_nobody_registered_is_refused_by_name(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HS1")
+async def test_a_version_nobody_registered_is_refused_by_name(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(thermo(V1)).ready(WAIT_S)
         with pytest.raises(SchemaMismatch, match="another schema"):

@@ -75,7 +75,7 @@ async def accounts(hub: Node, r: Any = NUMBERS) -> dict[str, Any]:
     return dict(row)
 
 
-async def test_s7_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its_window(
+async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its_window(
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
@@ -99,7 +99,7 @@ async def test_s7_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_
     assert (row["dropped"], row["unexplained"]) == ({}, 0)
 
 
-async def test_s7_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_takes(
+async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_takes(
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
@@ -120,7 +120,7 @@ async def test_s7_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_
         assert (row["offered"], row["delivered"], row["pending"], row["unexplained"]) == (100, 16, 84, 0)
 
 
-async def test_s7_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_counts_as_a_member(
+async def test_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_counts_as_a_member(
     mesh: LocalMesh,
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as slow:
@@ -144,7 +144,7 @@ async def test_s7_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_c
     assert (counters["expired"], counters["readers"]) == (1, {})
 
 
-async def test_s7_a_reader_that_closes_holds_nobody_up_at_once_and_its_unused_credit_is_counted(
+async def test_a_reader_that_closes_holds_nobody_up_at_once_and_its_unused_credit_is_counted(
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
@@ -169,7 +169,7 @@ async def drained(stream: Stream[Any], count: int) -> list[Any]:
     return found
 
 
-async def test_s7_a_restarted_reader_and_a_restarted_producer_begin_anew(mesh: LocalMesh) -> None:
+async def test_a_restarted_reader_and_a_restarted_producer_begin_anew(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
             await edge.share(NUMBERS).ready(WAIT_S)
@@ -192,7 +192,7 @@ async def test_s7_a_restarted_reader_and_a_restarted_producer_begin_anew(mesh: L
                 assert await drained(stream, 50) == list(range(50))
 
 
-async def test_s7_words_of_credit_that_are_lost_are_said_again(
+async def test_words_of_credit_that_are_lost_are_said_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chance = random.Random(7)
@@ -217,7 +217,7 @@ async def test_s7_words_of_credit_that_are_lost_are_said_again(
     assert (row["delivered"], row["dropped"], row["unexplained"]) == (300, {}, 0)
 
 
-async def test_s7_whoever_may_not_read_a_route_cannot_hold_it_up(
+async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with joined(mesh) as (hub, edge):
@@ -236,7 +236,7 @@ async def test_s7_whoever_may_not_read_a_route_cannot_hold_it_up(
         assert out(edge)["credit"]["readers"] == {"hub": 7}
 
 
-async def test_s7_block_holds_the_publisher_up_and_reject_refuses_it(mesh: LocalMesh) -> None:
+async def test_block_holds_the_publisher_up_and_reject_refuses_it(mesh: LocalMesh) -> None:
     async with joined(mesh, flow=FlowPolicy(overflow="block")) as (hub, edge):
         assert edge.graph.flow.describe(out_edge(edge)).flow.overflow == "block"
         stream = hub.graph.stream(NUMBERS, capacity=4096, overflow="block")
@@ -268,7 +268,7 @@ def out_edge(node: Node) -> int:
     return next(info.edge for info in node.graph.flow.credit() if info.authority == "bridge")
 
 
-async def test_s7_without_block_the_oldest_go_counted_at_both_ends_before_any_frame_shows_the_gap(
+async def test_without_block_the_oldest_go_counted_at_both_ends_before_any_frame_shows_the_gap(
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh) as (hub, edge):
@@ -292,7 +292,7 @@ async def test_s7_without_block_the_oldest_go_counted_at_both_ends_before_any_fr
         assert row["unexplained"] == 0
 
 
-async def test_s7_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_nobody_up(
+async def test_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_nobody_up(
     mesh: LocalMesh,
 ) -> None:
     async with joined(mesh, flow=FlowPolicy(backpressure="isolate")) as (hub, edge):
@@ -307,7 +307,7 @@ async def test_s7_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_no
         assert (coming(hub)["credit_words"], out(edge)["credit"]["readers"]) == (0, {})
 
 
-async def test_s6_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
+async def test_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
     async with joined(mesh, FRAMES) as (hub, edge):
         box = hub.graph.mailbox(
             "frames", MailboxDescriptor(capacity=64, max_bytes=100_000), schema=Schema.bytes()
@@ -335,7 +335,7 @@ async def test_s6_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
     assert (row["delivered"], row["dropped"], row["unexplained"]) == (20, {}, 0)
 
 
-async def test_s7_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
+async def test_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
             await edge.share(NUMBERS).ready(WAIT_S)

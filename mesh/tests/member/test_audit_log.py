@@ -182,7 +182,8 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
         assert Grant.parse(made.raw).links[1].subject_pub == parent.subject_pub
 
 
-async def test_hk10_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HK10")
+async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(mesh: LocalMesh) -> None:
     folder = mesh.state_dir / "nodes" / "edge"
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge"):

@@ -45,7 +45,8 @@ async def refuses_to_hear(node: Node, subject: str) -> None:
         await node.session.runtime.transport.subscribe(subject, lambda message: None)
 
 
-async def test_hg19_a_metadata_reader_gets_neither_payload_nor_its_key(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HG19")
+async def test_a_metadata_reader_gets_neither_payload_nor_its_key(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ) as (_, _, holder):
         subjects = holder.session.runtime.subjects
         await refuses_to_hear(holder, subjects.route_any_site("d", SECRET.addr))
@@ -57,7 +58,8 @@ async def test_hg19_a_metadata_reader_gets_neither_payload_nor_its_key(mesh: Loc
         assert bridge.form == "m"
 
 
-async def test_hg20_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HG20")
+async def test_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.WRITE_REQUEST) as (hub, edge, holder):
         await hub.read(SECRET).ready(WAIT_S)
         heard: list[Message] = []
@@ -73,7 +75,8 @@ async def test_hg20_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> Non
         assert any(row["action"] == "broker" for row in holder.session.runtime.refusals.recent)
 
 
-async def test_hg22_no_stream_or_consumer_can_be_made_or_read_around(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HG22")
+async def test_no_stream_or_consumer_can_be_made_or_read_around(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ) as (_, _, holder):
         before = len(holder.session.runtime.refusals.recent)
         wanted = (
@@ -90,7 +93,8 @@ async def test_hg22_no_stream_or_consumer_can_be_made_or_read_around(mesh: Local
         await until(lambda: len(holder.session.runtime.refusals.recent) >= before + len(wanted))
 
 
-async def test_hg24_nobody_hears_the_inboxes_of_others(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HG24")
+async def test_nobody_hears_the_inboxes_of_others(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ | Action.PAYLOAD_OPEN) as (hub, _, holder):
         for subject in (
             "_MF.>",
@@ -106,7 +110,8 @@ async def test_hg24_nobody_hears_the_inboxes_of_others(mesh: LocalMesh) -> None:
         )
 
 
-async def test_hg25_a_login_of_another_key_or_past_its_end_is_refused(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HG25")
+async def test_a_login_of_another_key_or_past_its_end_is_refused(mesh: LocalMesh) -> None:
     assert mesh.context is not None
     key = Ed25519PrivateKey.generate()
     signer = Ed25519PrivateKey.generate()

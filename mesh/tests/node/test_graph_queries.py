@@ -21,7 +21,8 @@ TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsi
 DOUBLED = route("edge", "thermal", "doubled", schema=Schema.float("Celsius"))
 
 
-async def test_m110_m117_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> None:
+@pytest.mark.covers("M110", "M117")
+async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as hub:
         edge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)
         edge.graph.publish_many(TEMPERATURE, [1.0, 2.0, 3.0])
@@ -42,7 +43,8 @@ async def test_m110_m117_another_nodes_graph_answers_typed_and_paged(mesh: Local
             await hub.query("no_such_query", node="edge", timeout=WAIT_S)
 
 
-async def test_m111_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
+@pytest.mark.covers("M111")
+async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         event = edge.graph.publish(TEMPERATURE, 1.0)
         stranger = outsider.session.runtime.identity
@@ -60,7 +62,8 @@ async def test_m111_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> N
                 assert found["rows"] == [], name
 
 
-async def test_m102_an_ephemeral_route_is_not_shared(mesh: LocalMesh) -> None:
+@pytest.mark.covers("M102")
+async def test_an_ephemeral_route_is_not_shared(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         noise = edge.graph.flow.ephemeral("edge", "noise", "a", schema=Schema.float(), ttl_s=60.0)
         with pytest.raises(WiringError, match="private"):

@@ -156,7 +156,8 @@ def chain(first: Any = None, second: Any = Count, **options: Any) -> Network:
 
 
 @pytest.mark.parametrize("flow", [None, FlowPolicy(overflow="drop_oldest")], ids=["lossless", "lossy"])
-def test_r44_r45_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPolicy | None) -> None:
+@pytest.mark.covers("R44", "R45")
+def test_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPolicy | None) -> None:
     name = "lossy" if flow else "lossless"
     with closing(Placed(nodes, name, chain(flow=flow))) as placed:
         found = placed.results("b.out")
@@ -179,7 +180,8 @@ def test_r44_r45_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow:
     assert [one.bridges for one in placed.placements] == [[], []]
 
 
-def test_r45_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_nothing(nodes: Nodes) -> None:
+@pytest.mark.covers("R45")
+def test_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_nothing(nodes: Nodes) -> None:
     with closing(Placed(nodes, "late", chain())) as placed:
         found = placed.results("b.out")
         (writer, reader) = placed.nets
@@ -195,7 +197,8 @@ def test_r45_a_reader_that_comes_late_stops_or_is_replaced_misses_and_repeats_no
         assert found == [(number, number) for number in range(800)]
 
 
-def test_r45_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
+@pytest.mark.covers("R45")
+def test_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
     class Pair(Actor):
         in_ = In(int, capacity=1)
         other = In(int, capacity=1)
@@ -222,7 +225,8 @@ def test_r45_two_stored_inputs_that_wait_for_each_other_do_not_stall(nodes: Node
         assert found == [100, 101, 102, 103]
 
 
-def test_r15_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes) -> None:
+@pytest.mark.covers("R15")
+def test_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes) -> None:
     with closing(Placed(nodes, "slow", chain(), capacity=8)) as placed:
         writer, reader = placed.nets
         sent = placed.results("a.out")
@@ -242,7 +246,8 @@ def test_r15_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: No
 
 
 @pytest.mark.parametrize("case", ["earlier", "expired"])
-def test_r15_a_sender_does_not_wait_for_a_position_that_cannot_come(
+@pytest.mark.covers("R15")
+def test_a_sender_does_not_wait_for_a_position_that_cannot_come(
     nodes: Nodes, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def nothing_to_read(*_: object) -> dict[str, Any]:
@@ -260,7 +265,8 @@ def test_r15_a_sender_does_not_wait_for_a_position_that_cannot_come(
         eventually(lambda: len(sent) == 4)
 
 
-def test_r15_a_durable_connection_between_nodes_does_not_wait_for_its_reader(nodes: Nodes) -> None:
+@pytest.mark.covers("R15")
+def test_a_durable_connection_between_nodes_does_not_wait_for_its_reader(nodes: Nodes) -> None:
     with closing(Placed(nodes, "kept", chain(durable=True), capacity=1)) as placed:
         found = placed.results("b.out")
         placed.nets[0].start()
@@ -269,7 +275,8 @@ def test_r15_a_durable_connection_between_nodes_does_not_wait_for_its_reader(nod
         eventually(lambda: found == [(number, number) for number in range(100)], found)
 
 
-def test_r03_a_placed_network_continues_its_initial_events_where_it_stopped(nodes: Nodes) -> None:
+@pytest.mark.covers("R3")
+def test_a_placed_network_continues_its_initial_events_where_it_stopped(nodes: Nodes) -> None:
     inner = chain()
     for number in range(20):
         inner.publish("a.in", number)
@@ -285,7 +292,8 @@ def test_r03_a_placed_network_continues_its_initial_events_where_it_stopped(node
         eventually(lambda: found == [(number, number) for number in range(21)], found)
 
 
-def test_r18_a_live_connection_does_not_begin_with_an_earlier_event(nodes: Nodes) -> None:
+@pytest.mark.covers("R18")
+def test_a_live_connection_does_not_begin_with_an_earlier_event(nodes: Nodes) -> None:
     with closing(Placed(nodes, "live", chain(), "at_most_once")) as placed:
         found = placed.results("b.out")
         placed.nets[0].start()
@@ -297,7 +305,8 @@ def test_r18_a_live_connection_does_not_begin_with_an_earlier_event(nodes: Nodes
         assert found == [(2, 0)]
 
 
-def test_r45_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
+@pytest.mark.covers("R45")
+def test_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
     placement = NodePlacement(nodes[0])
     net = Network(nodes[0].graph, "foreign", placement=placement)
     net.add("x", chain())
@@ -306,7 +315,8 @@ def test_r45_without_a_grant_nothing_is_installed(nodes: Nodes) -> None:
     assert (nodes[0].graph.operators(), placement.bridges) == ([], [])
 
 
-def test_r45_a_node_with_another_schema_refuses_the_connection(nodes: Nodes) -> None:
+@pytest.mark.covers("R45")
+def test_a_node_with_another_schema_refuses_the_connection(nodes: Nodes) -> None:
     @actor
     def text(in_: str) -> str:
         return in_
@@ -327,9 +337,8 @@ def test_r45_a_node_with_another_schema_refuses_the_connection(nodes: Nodes) -> 
 
 
 @CONTRACTS
-def test_r40_r41_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(
-    nodes: Nodes, contract: str
-) -> None:
+@pytest.mark.covers("R40", "R41")
+def test_a_byte_stream_crosses_and_its_writer_hears_that_the_reader_left(nodes: Nodes, contract: str) -> None:
     data = random.Random(1).randbytes(1_000_000)
 
     class Write(Actor):
@@ -422,7 +431,8 @@ def check_series(nodes: Nodes, series: int) -> None:
 
 @pytest.mark.timeout(max(300, 10 * SERIES))
 @pytest.mark.parametrize("first", range(0, SEEDS // SERIES, SERIES_IN_A_MESH))
-def test_r45_random_networks_on_two_nodes_match_the_reference(
+@pytest.mark.covers("R45")
+def test_random_networks_on_two_nodes_match_the_reference(
     first: int, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     with two_nodes(tmp_path_factory) as nodes:

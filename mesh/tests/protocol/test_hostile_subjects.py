@@ -44,7 +44,8 @@ def bad_subjects(rng: random.Random) -> list[str]:
     return found
 
 
-def test_hw36_a_subject_that_names_no_route_is_refused() -> None:
+@pytest.mark.covers("HW36")
+def test_a_subject_that_names_no_route_is_refused() -> None:
     seed = random.randrange(2**32)
     subjects = bad_subjects(random.Random(seed))
     assert len(subjects) >= VARIANTS
@@ -55,6 +56,7 @@ def test_hw36_a_subject_that_names_no_route_is_refused() -> None:
     assert SUBJECTS.address_of("d", GOOD) == SECRET
 
 
-def test_hw36_another_mesh_is_another_subject() -> None:
+@pytest.mark.covers("HW36")
+def test_another_mesh_is_another_subject() -> None:
     with pytest.raises(FrameRejected):
         Subjects(b"d" * 16).address_of("d", GOOD)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import nats
+import pytest
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh.node import Node
@@ -100,9 +101,8 @@ async def storing(mesh: LocalMesh, folder: Path, more: str = "") -> AsyncIterato
         server.stop()
 
 
-async def test_hw22_a_stored_frame_that_the_store_sends_again_is_refused(
-    mesh: LocalMesh, tmp_path: Path
-) -> None:
+@pytest.mark.covers("HW22")
+async def test_a_stored_frame_that_the_store_sends_again_is_refused(mesh: LocalMesh, tmp_path: Path) -> None:
     async with storing(mesh, tmp_path) as store:
         await store.keep()
         await store.say(VARIANTS)
@@ -126,7 +126,8 @@ async def test_hw22_a_stored_frame_that_the_store_sends_again_is_refused(
         await store.unharmed(delivered)
 
 
-async def test_hw37_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, tmp_path: Path) -> None:
+@pytest.mark.covers("HW37")
+async def test_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, tmp_path: Path) -> None:
     async with storing(mesh, tmp_path) as store:
         inbox = store.hub.session.runtime.subjects.inbox(store.hub.session.runtime.identity.tag)
         delivered = store.delivered
@@ -142,7 +143,8 @@ async def test_hw37_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalM
         await store.unharmed(delivered)
 
 
-async def test_hw38_acknowledgement_subjects_of_both_forms_are_reply_subjects(
+@pytest.mark.covers("HW38")
+async def test_acknowledgement_subjects_of_both_forms_are_reply_subjects(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     """Nine tokens, or eleven and more with domain and account: whatever stands there, the message is judged as a frame."""
@@ -177,7 +179,8 @@ async def test_hw38_acknowledgement_subjects_of_both_forms_are_reply_subjects(
         await store.unharmed(delivered)
 
 
-async def test_hw39_a_message_id_that_another_used_first_holds_no_frame_back(
+@pytest.mark.covers("HW39")
+async def test_a_message_id_that_another_used_first_holds_no_frame_back(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with storing(mesh, tmp_path) as store:
@@ -205,7 +208,8 @@ async def test_hw39_a_message_id_that_another_used_first_holds_no_frame_back(
         await store.unharmed(delivered + VARIANTS)
 
 
-async def test_hw40_headers_that_command_the_store_touch_no_route(mesh: LocalMesh, tmp_path: Path) -> None:
+@pytest.mark.covers("HW40")
+async def test_headers_that_command_the_store_touch_no_route(mesh: LocalMesh, tmp_path: Path) -> None:
     async with storing(mesh, tmp_path) as store:
         # A stream as careless as can be; ours are made by nobody here, and no route depends on one.
         await store.keep(allow_rollup_hdrs=True, allow_msg_schedules=True, allow_msg_ttl=True)
@@ -231,9 +235,8 @@ async def test_hw40_headers_that_command_the_store_touch_no_route(mesh: LocalMes
         assert flow["unexplained"] == 0
 
 
-async def test_hg23_a_place_in_a_queue_group_takes_no_event_from_a_reader(
-    mesh: LocalMesh, tmp_path: Path
-) -> None:
+@pytest.mark.covers("HG23")
+async def test_a_place_in_a_queue_group_takes_no_event_from_a_reader(mesh: LocalMesh, tmp_path: Path) -> None:
     async with storing(mesh, tmp_path) as store:
         stolen: list[bytes] = []
 

@@ -184,7 +184,8 @@ async def test_a_retired_node_gets_in_with_no_login_and_a_new_server_is_told(
             await until_refused(lambda jwt=jwt: client_of(mesh, folder, jwt))  # type: ignore[misc]
 
 
-async def test_hg25_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_one(
+@pytest.mark.covers("HG25")
+async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_one(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
     async with mesh.node("hub"):

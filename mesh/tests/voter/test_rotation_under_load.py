@@ -381,7 +381,8 @@ def mesh_store(hub: Node) -> Any:
     return hub.session.voter.control.policy_store.tree.store
 
 
-async def test_hg14_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_sent(
+@pytest.mark.covers("HG14")
+async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_sent(
     mesh: LocalMesh,
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
@@ -426,7 +427,8 @@ async def test_a_restarted_reader_takes_no_recorded_frame_again(mesh: LocalMesh)
             await until(lambda: delivered(third) == 1)
 
 
-async def test_hk15_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: LocalMesh) -> None:
+@pytest.mark.covers("HK15")
+async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: LocalMesh) -> None:
     words = route("edge", "line", "words", schema=Schema.str())
     canary = "canary-71c0ffee55"
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:

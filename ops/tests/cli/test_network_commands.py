@@ -63,7 +63,8 @@ def running(line: str) -> Iterator[Any]:
             process.kill()
 
 
-def test_r32_the_file_of_the_guide_runs_and_is_drawn_as_shown(meshfold: Command) -> None:
+@pytest.mark.covers("R32")
+def test_the_file_of_the_guide_runs_and_is_drawn_as_shown(meshfold: Command) -> None:
     page = from_guide("network-files.md")
     for line in ("network check kiln.toml", "network run kiln.toml --once"):
         assert f"$ meshfold {line}\n{meshfold(line)}$" in page
@@ -72,7 +73,8 @@ def test_r32_the_file_of_the_guide_runs_and_is_drawn_as_shown(meshfold: Command)
     assert "alarm" not in meshfold("network run kiln.toml --once --store kiln.db")
 
 
-def test_r35_check_lists_every_error_once(meshfold: Command) -> None:
+@pytest.mark.covers("R35")
+def test_check_lists_every_error_once(meshfold: Command) -> None:
     links = [("a.out", "b.in"), ("b.out", "a.in"), ("typo.out", "a.in"), ("bytes.out", "root.in")]
     uses = {"a": "pass", "b": "pass", "typo": "pas", "bytes": "from_stream", "root": "sqrt"}
     text = "".join(f'actors.{name}.use = "{use}"\n' for name, use in uses.items())
@@ -82,7 +84,8 @@ def test_r35_check_lists_every_error_once(meshfold: Command) -> None:
     assert "did you mean pass" in typo and "cycle b -> a -> b" in cycle and "has the type bytes" in types
 
 
-def test_r32_a_file_has_only_the_effects_of_the_command(meshfold: Command) -> None:
+@pytest.mark.covers("R32")
+def test_a_file_has_only_the_effects_of_the_command(meshfold: Command) -> None:
     text = 'actors.w = { use = "write_file", config.path = "out/x", types.in = "str" }\ninitial = [{ port = "w.in", value = "a" }]'
     Path("desk.toml").write_text(HEAD + text)
     assert "needs --allow-files" in meshfold("network check desk.toml")
@@ -91,7 +94,8 @@ def test_r32_a_file_has_only_the_effects_of_the_command(meshfold: Command) -> No
     assert Path("out/x").read_text() == "a"
 
 
-def test_r35_watch_shows_queues_and_failures_of_own_actors(meshfold: Command) -> None:
+@pytest.mark.covers("R35")
+def test_watch_shows_queues_and_failures_of_own_actors(meshfold: Command) -> None:
     Path("desk_actors.py").write_text(
         "from meshfold.core.actors import actor\n@actor\ndef ratio(a: int, b: int) -> float:\n    return a / b\n"
     )
@@ -103,14 +107,16 @@ def test_r35_watch_shows_queues_and_failures_of_own_actors(meshfold: Command) ->
     assert re.search(r"desk/r .* 4 +2 +1", meshfold(line, 1))
 
 
-def test_r32_an_imported_graph_runs(meshfold: Command) -> None:
+@pytest.mark.covers("R32")
+def test_an_imported_graph_runs(meshfold: Command) -> None:
     Path("graph.json").write_text(KILN)
     assert "is now delay" in meshfold("network import graph.json kiln.toml")
     assert "exists" in meshfold("network import graph.json kiln.toml", 2)
     assert "fahrenheit 113.9\n" in meshfold("network run kiln.toml --once")
 
 
-def test_r43_an_unsigned_pack_is_in_the_audit_log(meshfold: Command) -> None:
+@pytest.mark.covers("R43")
+def test_an_unsigned_pack_is_in_the_audit_log(meshfold: Command) -> None:
     network_source(Path("units"))
     meshfold("pack build units --out u")
     assert "not trusted\nscale(factor=2.0): x float -> out float" in meshfold("pack inspect u")
@@ -141,7 +147,8 @@ def test_commands_answer_in_json(meshfold: Command, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
-def test_r18_sigterm_drains_a_network_file(meshfold: Command) -> None:
+@pytest.mark.covers("R18")
+def test_sigterm_drains_a_network_file(meshfold: Command) -> None:
     Path("desk.toml").write_text(
         HEAD + 'actors.c.use = "collect"\nexposed.rest = "c.out"\ninitial = [{ port = "c.in", value = 1 }]'
     )
@@ -151,7 +158,8 @@ def test_r18_sigterm_drains_a_network_file(meshfold: Command) -> None:
 
 
 @pytest.mark.slow
-def test_r45_the_network_of_the_guide_runs_on_two_nodes_and_is_watched(
+@pytest.mark.covers("R45")
+def test_the_network_of_the_guide_runs_on_two_nodes_and_is_watched(
     meshfold: Command, mesh: LocalMesh
 ) -> None:
     from_guide("networks-on-nodes.md")
@@ -192,7 +200,8 @@ class Check(Actor):
 
 
 @pytest.mark.slow
-def test_r45_a_node_that_is_killed_loses_and_repeats_nothing(meshfold: Command, mesh: LocalMesh) -> None:
+@pytest.mark.covers("R45")
+def test_a_node_that_is_killed_loses_and_repeats_nothing(meshfold: Command, mesh: LocalMesh) -> None:
     Path("counting.py").write_text(COUNTING)
     Path("desk.toml").write_text(f"""{HEAD}
         exposed = {{ out = "last.out", checked = "check.out" }}

@@ -20,7 +20,8 @@ def meshfold(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, check=False, capture_output=True, text=True, timeout=100)
 
 
-async def test_hf3_a_damaged_log_names_the_command_that_gives_up_its_end(tmp_path: Path) -> None:
+@pytest.mark.covers("HF3")
+async def test_a_damaged_log_names_the_command_that_gives_up_its_end(tmp_path: Path) -> None:
     folder = tmp_path / "voter" / "00112233" / "raft"
     log = RaftLog.alone(folder)
     await log.put("kept", b"1")

@@ -62,7 +62,8 @@ def audited(packs: Packs) -> list[str]:
 
 
 @KINDS
-def test_r43_a_pack_is_built_signed_loaded_and_used(
+@pytest.mark.covers("R43")
+def test_a_pack_is_built_signed_loaded_and_used(
     make: Callable[[Path], Path], tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     data = built(make(tmp_path), key)
@@ -84,14 +85,16 @@ def test_r43_a_pack_is_built_signed_loaded_and_used(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [python_source, wasm_source])
-def test_r43_a_template_of_a_pack_runs_in_a_process(
+@pytest.mark.covers("R43")
+def test_a_template_of_a_pack_runs_in_a_process(
     make: Callable[[Path], Path], tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     packs.load(built(make(tmp_path), key))
     assert results(packs.template("units/scale", factor=3.0), 1.5, run="process") == [4.5]
 
 
-def test_r43_inspecting_and_loading_run_no_code(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_inspecting_and_loading_run_no_code(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     data = built(python_source(tmp_path), key)
     (tmp_path / "imported").unlink()
     assert Pack.inspect(data).signers == packs.load(data).signers == (key.public,)
@@ -100,7 +103,8 @@ def test_r43_inspecting_and_loading_run_no_code(tmp_path: Path, key: PackKey, pa
     assert (tmp_path / "imported").exists()
 
 
-def test_r43_versions_are_used_side_by_side(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_versions_are_used_side_by_side(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     for major in (10, 1, 2):
         packs.load(built(python_source(tmp_path, major), key))
     found = [packs.template(f"{name}/scale") for name in ("units@1", "units@2.0.0", "units")]
@@ -110,7 +114,8 @@ def test_r43_versions_are_used_side_by_side(tmp_path: Path, key: PackKey, packs:
         packs.template("units@2/scael")
 
 
-def test_r43_loading_is_idempotent_and_a_version_has_one_content(
+@pytest.mark.covers("R43")
+def test_loading_is_idempotent_and_a_version_has_one_content(
     tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     with ThreadPoolExecutor(4) as threads:
@@ -123,7 +128,8 @@ def test_r43_loading_is_idempotent_and_a_version_has_one_content(
     assert packs.load(other).manifest.kind == "wasm"
 
 
-def test_r43_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, packs: Packs) -> None:
     for keys in ([], [PackKey.create(tmp_path / "other.key")]):
         data = built(python_source(tmp_path), *keys)
         with pytest.raises(PackRefused) as refused:
@@ -134,7 +140,8 @@ def test_r43_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path
     assert results(packs.template("units/scale"), 1.0) == [2.0]
 
 
-def test_r43_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     packs.load(built(python_source(tmp_path), key))
     with pytest.raises(PackRefused, match="no trusted key"):
         Packs(packs.folder).template("units/scale")
@@ -143,7 +150,8 @@ def test_r43_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackK
         packs.template("units/scale")
 
 
-def test_r43_a_pack_that_is_signed_with_a_new_key_can_be_loaded_again(
+@pytest.mark.covers("R43")
+def test_a_pack_that_is_signed_with_a_new_key_can_be_loaded_again(
     tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     packs.load(built(python_source(tmp_path), key))
@@ -162,7 +170,8 @@ def with_entry(files: dict[str, bytes], name: str, data: bytes = b"", mode: int 
     return out.getvalue()
 
 
-def test_r43_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     data = built(python_source(tmp_path), key)
     files = dict(Pack.inspect(data).files)
 
@@ -205,7 +214,8 @@ def test_r43_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: P
         packs.template("units/scale")
 
 
-def test_r43_a_disk_that_fails_at_any_step_leaves_no_half_pack(
+@pytest.mark.covers("R43")
+def test_a_disk_that_fails_at_any_step_leaves_no_half_pack(
     tmp_path: Path, key: PackKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = built(python_source(tmp_path), key)
@@ -228,7 +238,8 @@ def test_r43_a_disk_that_fails_at_any_step_leaves_no_half_pack(
         assert audited(packs) and results(packs.template("units/scale"), 1.0) == [2.0]
 
 
-def test_r43_a_network_pack_declares_its_effects_and_gets_none_by_itself(
+@pytest.mark.covers("R43")
+def test_a_network_pack_declares_its_effects_and_gets_none_by_itself(
     tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     text = f'format = "meshfold-network/1"\nname = "n"\nactors.read = {{ use = "read_file", config.path = "{tmp_path}/x" }}'
@@ -239,7 +250,8 @@ def test_r43_a_network_pack_declares_its_effects_and_gets_none_by_itself(
         net.start()
 
 
-def test_r43_wasm_is_called_with_columns(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_wasm_is_called_with_columns(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     packs.load(built(wasm_source(tmp_path, of="list[float]"), key))
     column = [float(row) for row in range(20_000)]
     assert results(packs.template("units/scale"), column, []) == [[2 * row for row in column], []]
@@ -255,7 +267,8 @@ def test_r43_wasm_is_called_with_columns(tmp_path: Path, key: PackKey, packs: Pa
         ("(call 0 (i32.const 0) (i32.const 0) (i32.const 0) (f64.const 0))", "stack"),
     ],
 )
-def test_r43_hostile_wasm_fails_its_tick_only(
+@pytest.mark.covers("R43")
+def test_hostile_wasm_fails_its_tick_only(
     body: str, error: str, tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     packs.load(built(wasm_source(tmp_path, body), key))
@@ -265,7 +278,8 @@ def test_r43_hostile_wasm_fails_its_tick_only(
     ]
 
 
-def test_r43_wasm_imports_only_declared_effects(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+@pytest.mark.covers("R43")
+def test_wasm_imports_only_declared_effects(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     body = "(f64.store (local.get $out) (call $f)) (i32.const 1)"
     declared = 'effects = ["random"]'
     imports = '(import "meshfold" "random" (func $f (result f64)))'
