@@ -125,6 +125,10 @@ def section(name: str, thing: Any) -> Iterator[str]:
 def pages() -> dict[str, str]:
     """Return the text of each page by the name of its file."""
     found = {"index.md": "# Python API\n\nWritten from the docstrings by `tools/api_pages.py`.\n\n"}
+    everyday = ", ".join(f"`{name}`" for name in importlib.import_module("meshfold").__all__)
+    found["index.md"] += (
+        f"`import meshfold as mf` has `mf.__version__` and the everyday names of these packages: {everyday}.\n\n"
+    )
     for package, things in packages().items():
         file = f"{package.removeprefix('meshfold.')}.md"
         about = prose(importlib.import_module(package))

@@ -72,6 +72,13 @@ build_engine() {
     install --no-build-isolation --editable .
 }
 
+# Pyright and import-linter cannot follow a package over several source folders, so they get one folder of links to them.
+link_sources() {
+    rm -rf .venv/sources
+    mkdir -p .venv/sources/meshfold
+    ln -s "$PWD"/*/python/meshfold/{[a-z]*,__*__.py,*.pyi} .venv/sources/meshfold/
+}
+
 # The files that need a new build when they change. Python sources are not among them.
 engine_inputs() {
     find core security consensus native \( -name '*.rs' -not -path '*/tests/*' -o -name Cargo.toml \) | LC_ALL=C sort
@@ -98,7 +105,10 @@ create_environment
 for name in "$@"; do
     case $name in
         run) step run "installing the packages that Meshfold needs" install_list run <<<requirements/run.txt ;;
-        dev) step dev "installing the packages of the tests and checks" install_list dev <<<requirements/dev.txt ;;
+        dev)
+            step dev "installing the packages of the tests and checks" install_list dev <<<requirements/dev.txt
+            link_sources
+            ;;
         engine) step engine "building the engine; the first time, this takes a few minutes" build_engine < <(engine_inputs) ;;
         *) fail "there is no step '$name': name run, dev or engine" ;;
     esac

@@ -27,6 +27,23 @@ assert len(set(versions.values())) == 1, versions
 pin = f"meshfold-native=={versions['meshfold']}"
 assert pin in (metadata.requires("meshfold") or []), f"the release wheel does not pin {pin}"
 PY
+cat >typed.py <<'PY'
+from typing import assert_type
+
+import meshfold as mf
+
+celsius = mf.route("kiln", "thermal", "celsius", schema=mf.Schema.float())
+assert_type(celsius, mf.Route[float])
+assert_type(mf.__version__, str)
+assert_type(mf.Network(mf.Graph(), "kiln"), mf.Network)
+
+
+def graph_of(node: mf.Node) -> None:
+    assert_type(node.graph, mf.Graph)
+PY
+"$place/venv/bin/python" typed.py
+"$root/.venv/bin/python" -m mypy --strict --python-executable "$place/venv/bin/python" typed.py
+"$root/.venv/bin/pyright" --pythonpath "$place/venv/bin/python" typed.py
 "$place/venv/bin/meshfold" version
 "$place/venv/bin/meshfold" up --ui --for 5s --json >"$place/up.json"
 "$place/venv/bin/python" "$root/tools/check_up.py" --short "$place/up.json"

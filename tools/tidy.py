@@ -16,6 +16,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("core", "security", "consensus", "mesh", "ops")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
+TOP = Path("mesh/python/meshfold/__init__.py")
 
 FILE_LINES_MAX = 800
 #: A function should fit on a screen. Its docstring does not count.
@@ -136,11 +137,22 @@ def function_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
                 yield f"{path}:{node.lineno}: {node.name} has {code_lines(node)} lines, the maximum is {FUNCTION_LINES_MAX}"
 
 
-def namespace(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that `meshfold` has no __init__.py. Two wheels share this namespace, and the file would hide one of them."""
+def top_package(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that `meshfold` has one __init__.py. In a wheel, a second one would overwrite it."""
     for path in paths:
-        if path.parts[-2:] in {("meshfold", "__init__.py"), ("meshfold", "__init__.pyi")}:
-            yield f"{path}: delete this file: two wheels share the namespace, and it would hide one of them"
+        if path.parts[-2:] in {("meshfold", "__init__.py"), ("meshfold", "__init__.pyi")} and path != TOP:
+            yield f"{path}: delete this file: {TOP} is the only one"
+
+
+def assignments(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that no statement sets unrelated variables as one tuple. A swap may."""
+    for path, tree in trees(root, [path for path in paths if not is_test(path)]):
+        for node in ast.walk(tree):
+            match node:
+                case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple() as values):
+                    read = {ast.unparse(part) for part in ast.walk(values) if isinstance(part, ast.expr)}
+                    if not read & {ast.unparse(target) for target in targets}:
+                        yield f"{path}:{node.lineno}: set each variable in a statement of its own"
 
 
 def typed(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -284,7 +296,8 @@ Check = Callable[[Path, list[Path]], Iterator[str]]
 CHECKS: tuple[Check, ...] = (
     file_sizes,
     function_sizes,
-    namespace,
+    top_package,
+    assignments,
     typed,
     exports,
     readmes,

@@ -33,9 +33,16 @@ def test_long_function_is_found_and_its_docstring_not_counted(tmp_path: Path) ->
     assert found(tidy.function_sizes, tmp_path, "a.py", f"def f():\n{body}    x = 2\n")
 
 
-def test_namespace_init_is_found(tmp_path: Path) -> None:
-    assert found(tidy.namespace, tmp_path, "core/python/meshfold/__init__.py", "")
-    assert not found(tidy.namespace, tmp_path, "core/python/meshfold/core/__init__.py", "")
+def test_unrelated_variables_in_one_assignment_are_found(tmp_path: Path) -> None:
+    assert found(tidy.assignments, tmp_path, "a.py", "low, high = 0, 9\n")
+    assert not found(tidy.assignments, tmp_path, "a.py", "low, high = high, low\n")
+    assert not found(tidy.assignments, tmp_path, "a.py", "low, high = bounds()\n")
+
+
+def test_a_second_init_of_the_top_package_is_found(tmp_path: Path) -> None:
+    assert not found(tidy.top_package, tmp_path, "mesh/python/meshfold/__init__.py", "")
+    assert found(tidy.top_package, tmp_path, "core/python/meshfold/__init__.py", "")
+    assert not found(tidy.top_package, tmp_path, "core/python/meshfold/core/__init__.py", "")
 
 
 @pytest.mark.parametrize(

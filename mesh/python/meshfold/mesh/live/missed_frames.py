@@ -12,6 +12,7 @@ from base64 import b64encode
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError

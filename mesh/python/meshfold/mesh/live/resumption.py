@@ -13,6 +13,7 @@ import logging
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.live.bridges import Bridges

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import read_named
 from meshfold.mesh.base.folders import is_trusted, user_folder

@@ -10,11 +10,12 @@ import contextlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
+from msgspec import structs
+
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
-from msgspec import structs
 
 __all__ = ("Directory", "Member")
 

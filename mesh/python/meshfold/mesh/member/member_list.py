@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final, Literal
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.directory import MEMBERS_MAX
 from meshfold.security import Identity, NodeKeys

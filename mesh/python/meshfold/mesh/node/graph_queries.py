@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Address, Event, Graph, Route
 from meshfold.core.model.registry import Action
 from meshfold.core.query import COMMANDS

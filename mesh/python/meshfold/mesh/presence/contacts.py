@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about
@@ -18,7 +20,6 @@ from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
 from meshfold.security import Identity
-from msgspec import structs
 
 __all__ = ("Addressed", "Contacts")
 

@@ -11,6 +11,8 @@ import contextlib
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import structs
+
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
@@ -27,7 +29,6 @@ from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.sealed_messages import Introduced
 from meshfold.security import Header, Identity, StartRecord
 from meshfold.security.allowance import Allowance
-from msgspec import structs
 
 __all__ = ("HeartbeatReceiver",)
 

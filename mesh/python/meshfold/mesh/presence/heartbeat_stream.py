@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import structs
+
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
 from meshfold.security import CLOCK_MS_MAX
 from meshfold.security.hash_chain import HashChain, steps_between
-from msgspec import structs
 
 __all__ = ("PULSE", "RESYNC", "StreamReader", "StreamWriter")
 

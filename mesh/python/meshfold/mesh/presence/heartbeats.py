@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from msgspec import structs
+
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
@@ -27,7 +29,6 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.sealed_messages import introduce
 from meshfold.security import Identity
 from meshfold.security.allowance import Allowance
-from msgspec import structs
 
 __all__ = ("Heartbeats",)
 

@@ -12,6 +12,7 @@ import random
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.enrolment.voter_state import VoterState

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, TypedDict
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.member.runtime import Runtime

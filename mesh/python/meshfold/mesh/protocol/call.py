@@ -10,6 +10,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Generic, Literal, TypeVar
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 
 __all__ = ("NOTHING", "AnswerT", "Answers", "Call", "Change", "Nothing", "Record", "RequestT", "untyped")

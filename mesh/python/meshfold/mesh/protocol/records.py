@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.mesh.protocol.remote_errors import ErrorRecord
 

@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import REJECT_REASONS

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
 import msgspec
+
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action

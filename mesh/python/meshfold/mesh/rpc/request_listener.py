@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
+from msgspec import structs
+
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import (
     FrameRejected,
@@ -32,7 +34,6 @@ from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_messag
 from meshfold.security import Identity, OpenedControl
 from meshfold.security.channel import REQUEST, KeyShare, Party
 from meshfold.security.open import RESTARTED
-from msgspec import structs
 
 __all__ = ("Outcome", "RequestListener")
 

@@ -16,6 +16,8 @@ from collections import OrderedDict
 from typing import Any, Final, overload
 from weakref import WeakKeyDictionary
 
+from msgspec import Raw, structs
+
 from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.member.runtime import Runtime
@@ -27,7 +29,6 @@ from meshfold.security import Header, Identity
 from meshfold.security.channel import Channel, KeyShare, Party
 from meshfold.security.channel_table import RESET, open_reset
 from meshfold.security.wrap_record import WRAP_MAGIC
-from msgspec import Raw, structs
 
 __all__ = ("Requester", "answer_subject")
 

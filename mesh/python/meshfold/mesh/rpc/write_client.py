@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, TypeVar
 
+from msgspec import structs
+
 from meshfold.consensus import Token
 from meshfold.core import Address, Event, Route
 from meshfold.core.concurrency.tasks import BackgroundTasks
@@ -20,7 +22,6 @@ from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import Identity
-from msgspec import structs
 
 __all__ = ("WriteAnswer", "WriteClient", "check_request_route")
 

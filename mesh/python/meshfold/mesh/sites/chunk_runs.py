@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
+
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.store.entry import fill_entries
 from meshfold.security.frame import Flags, Header

@@ -7,6 +7,7 @@ import contextlib
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action

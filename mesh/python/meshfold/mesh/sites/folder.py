@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import read_named, write_private
 from meshfold.mesh.base.folders import FolderLock

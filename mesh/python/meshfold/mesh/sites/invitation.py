@@ -11,6 +11,7 @@ from collections.abc import Generator
 from typing import Annotated, Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import MemberFolder, enrol_locally

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
+
 from meshfold.core.errors import StoreDamaged, StoreUnavailable
 from meshfold.mesh.sites.chunk_runs import RUN_MAX, OpenRun
 from meshfold.mesh.sites.messages import Mark, Parcel, encode

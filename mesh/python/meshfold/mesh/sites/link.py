@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 from typing import Any, Final, Literal
 
 import msgspec
+
 from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import (

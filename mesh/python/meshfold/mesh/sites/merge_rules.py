@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+
 from meshfold.core import Event
 
 __all__ = ("Merged", "Written", "merge")

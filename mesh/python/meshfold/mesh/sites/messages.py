@@ -7,6 +7,7 @@ import struct
 from typing import Annotated, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.protocol.lineage import DEPTH_MAX

@@ -6,6 +6,7 @@ import hashlib
 from typing import Final, NamedTuple
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.sites.messages import Parcel, encode
 from meshfold.mesh.store import Sections, StoredBatch

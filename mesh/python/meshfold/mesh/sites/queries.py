@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Address
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action

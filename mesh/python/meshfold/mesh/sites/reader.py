@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind

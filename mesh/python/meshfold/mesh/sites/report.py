@@ -7,6 +7,7 @@ import time
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.protocol.site_names import address_of
 from meshfold.mesh.store.messages import SIZE_BYTES, SIZE_BYTES_MIN

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold.core.ports import Message, TransportEvent
 from meshfold.mesh.member.runtime import Runtime

@@ -6,6 +6,7 @@ import hashlib
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.live.payloads.messages import ChunkQuery
 

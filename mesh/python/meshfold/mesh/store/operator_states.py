@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+
 from meshfold.core import Graph
 from meshfold.core.errors import StoreDamaged
 from meshfold.core.operators.checkpoint import dump_operators, load_operators

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
+
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
 from meshfold.mesh.store.local_store import LocalStore, Totals
 from meshfold.mesh.store.messages import Declared, Retention

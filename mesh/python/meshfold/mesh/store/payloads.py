@@ -10,6 +10,7 @@ import asyncio
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Event, Route
 from meshfold.core.errors import (
     ConfigError,

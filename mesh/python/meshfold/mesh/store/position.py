@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+
 from meshfold.core.errors import DecodeError
 from meshfold.mesh.store.messages import Anchor
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
+
 from meshfold.core.files import sync_path
 
 __all__ = ("SALT_BYTES", "Row", "RowLog")

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Annotated, Final
 
 import msgspec
+
 from meshfold._native import newest_in_batch
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Sections

@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
+
 from meshfold.core import SpanRecord, Tracing
 from meshfold.core.ports.transport import Message, Transport
 

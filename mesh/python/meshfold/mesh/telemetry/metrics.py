@@ -12,12 +12,13 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final, cast
 
-from meshfold.core.model.registry import DROP_REASONS, REJECT_REASONS
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric
 from prometheus_client.samples import Exemplar
+
+from meshfold.core.model.registry import DROP_REASONS, REJECT_REASONS
 
 __all__ = ("content_type", "render")
 

@@ -15,13 +15,14 @@ from typing import Any, NamedTuple
 from urllib.parse import ParseResult
 
 import msgspec
+from nats import errors
+from nats.aio.client import Client
+from nats.aio.transport import TcpTransport
+
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.base.forks import register_after_fork
 from meshfold.mesh.transport.reader import MessageReader
-from nats import errors
-from nats.aio.client import Client
-from nats.aio.transport import TcpTransport
 
 __all__ = ("HardenedClient", "NoTlsOffered")
 

@@ -12,12 +12,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from nats import errors
+
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
 from meshfold.mesh.transport.login import Login, jwt_expiry_s
 from meshfold.mesh.transport.server_order import is_local, local_first
-from nats import errors
 
 __all__ = ("Connection", "Interest")
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.transport.broker.jwt import key_text

@@ -8,6 +8,7 @@ import hmac
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named

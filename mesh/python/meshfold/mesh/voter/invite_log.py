@@ -10,6 +10,7 @@ import hashlib
 from typing import Final
 
 import msgspec
+
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import NoQuorum
 from meshfold.mesh.member.enrolment import AuthorityFolder

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
+
 from meshfold.consensus import Elections
 from meshfold.core.errors import QueueFull
 from meshfold.core.model.registry import Action

@@ -8,6 +8,7 @@ import os
 from typing import Final
 
 import msgspec
+
 from meshfold.consensus import Lease
 from meshfold.core.errors import Fenced, StoreDamaged, TooLarge
 from meshfold.mesh.store import DurableLog, Follower, Origin, Sections, StoredBatch

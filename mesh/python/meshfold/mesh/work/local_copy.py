@@ -7,6 +7,7 @@ import logging
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core import Route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
+
 from meshfold._native import checkpoint_rows, known_routes, pack_event, published, push_events, restore
 from meshfold.core import Event, Graph, ManualClock, Route
 from meshfold.core.errors import WiringError

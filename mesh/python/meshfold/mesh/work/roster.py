@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import msgspec
+
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.records import convert

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
+
 from meshfold._native import pack_events, partition_events, plain_scalar, unpack_events
 from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
+
 from meshfold._native import declare, guard_batch, known_routes, published, restore
 from meshfold.consensus import Token
 from meshfold.core import Graph, Route, Schema

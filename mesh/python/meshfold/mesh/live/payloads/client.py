@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from msgspec import structs
+
 from meshfold.core import Event
 from meshfold.core.errors import (
     FrameRejected,
@@ -27,7 +29,6 @@ from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
-from msgspec import structs
 
 __all__ = ("PayloadClient",)
 

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from msgspec import structs
+
 from meshfold.core import Address, Route
 from meshfold.core.errors import (
     FrameRejected,
@@ -27,7 +29,6 @@ from meshfold.mesh.protocol.records import VALUE_BYTES_MAX, convert
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import CaveatKind, GrantBook, Identity
-from msgspec import structs
 
 __all__ = ("PayloadServer", "authorize")
 

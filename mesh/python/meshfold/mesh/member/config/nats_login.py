@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import read_named, read_named_text
 from meshfold.mesh.base.folders import user_folder

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.base.folders import is_trusted

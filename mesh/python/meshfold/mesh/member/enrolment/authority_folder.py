@@ -23,6 +23,7 @@ from typing import Final
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.transport import Login

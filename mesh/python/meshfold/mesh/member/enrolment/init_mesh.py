@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
+
 from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from meshfold.core.errors import ClockSkew, ConfigError, FrameRejected, TransportClosed, TransportTimeout
 from meshfold.core.ports import Transport
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text

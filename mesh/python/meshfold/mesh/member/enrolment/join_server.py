@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
+
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NotLeader
 from meshfold.core.model.registry import Action

@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import msgspec
+
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.context import Context

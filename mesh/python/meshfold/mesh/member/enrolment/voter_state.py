@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
+
 from meshfold.core.errors import FrameRejected
 from meshfold.security.issuer import CERTIFICATES_MAX
 

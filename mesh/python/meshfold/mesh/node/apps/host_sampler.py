@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import psutil
+
 from meshfold.core import Graph, Route, Schema, route
 
 __all__ = ("FAST_HZ", "SCHEMA", "Sample", "Sampler", "routes_of")

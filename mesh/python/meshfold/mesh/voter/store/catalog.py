@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeVar
 
 import msgspec
+
 from meshfold.consensus import RaftLog
 from meshfold.mesh.store.messages import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant

@@ -8,6 +8,7 @@ import os
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.consensus import RaftLog, Token
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs

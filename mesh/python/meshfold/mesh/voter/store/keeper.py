@@ -12,6 +12,8 @@ import os
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from msgspec import structs
+
 from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.entry_reader import EntryReader
@@ -20,7 +22,6 @@ from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
 from meshfold.mesh.voter.store.stream import Stream
-from msgspec import structs
 
 __all__ = ("StreamKeeper",)
 

@@ -14,6 +14,8 @@ import hashlib
 from collections import OrderedDict, deque
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.runtime import Runtime
@@ -30,7 +32,6 @@ from meshfold.mesh.voter.store.stream import CALL_S, Stream
 from meshfold.mesh.voter.store.usage import Usage
 from meshfold.security import Identity, tag_of
 from meshfold.security.stored import DIGESTS_MAX, StoreCheckpoint
-from msgspec import structs
 
 __all__ = ("Ledger",)
 

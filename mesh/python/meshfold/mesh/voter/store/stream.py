@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
 import msgspec
+
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
 from meshfold.mesh.member.runtime import Runtime

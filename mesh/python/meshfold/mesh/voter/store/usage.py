@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 import msgspec
+
 from meshfold.mesh.store.messages import Anchor, Retention
 
 __all__ = ("Usage",)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
+
 from meshfold._native import pack_events, unpack_events
 from meshfold.core import Event, Route
 from meshfold.mesh.work.queues.snapshot import DeadLetter

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 import msgspec
+
 from meshfold.consensus import Electorate, Leadership
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout

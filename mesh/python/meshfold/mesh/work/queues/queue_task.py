@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import msgspec
+
 from meshfold._native import (
     derive_all,
     now_ns,

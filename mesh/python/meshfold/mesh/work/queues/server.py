@@ -7,6 +7,8 @@ import contextlib
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec import structs
+
 from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
@@ -19,7 +21,6 @@ from meshfold.mesh.work.queues.queue_task import QueueTask
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
 from meshfold.security import Identity
-from msgspec import structs
 
 __all__ = ("QueueServer",)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+
 from meshfold.core.flow.mailbox import GroupSnapshot
 
 __all__ = ("DeadLetter", "QueueSnapshot")

@@ -1,0 +1,42 @@
+"""`import meshfold as mf`: a few names, which are loaded when they are used."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import subprocess
+import sys
+
+import meshfold as mf
+import pytest
+from meshfold import core, mesh
+from meshfold.core import actors
+
+LOADED = "import sys; print(*(name for name in sys.modules if name.startswith(('meshfold.', 'nats'))))"
+
+
+def loaded_by(code: str) -> list[str]:
+    """Return the modules of Meshfold and of nats-py that a new process has after some code."""
+    program = f"import meshfold as mf; {code}; {LOADED}"
+    return subprocess.check_output([sys.executable, "-c", program], text=True).split()
+
+
+def test_each_name_is_a_public_name_of_its_package() -> None:
+    assert len(mf.__all__) <= 40
+    for name in mf.__all__:
+        homes = [package for package in (core, actors, mesh) if name in package.__all__]
+        assert homes and all(getattr(home, name) is getattr(mf, name) for home in homes), name
+        assert name in dir(mf)
+
+
+def test_the_version_is_that_of_the_wheel() -> None:
+    assert mf.__version__ == importlib.metadata.version("meshfold")
+
+
+def test_an_unknown_name_is_an_attribute_error() -> None:
+    with pytest.raises(AttributeError, match="Nod"):
+        _ = mf.Nod  # type: ignore[attr-defined]
+
+
+def test_only_what_is_used_is_loaded() -> None:
+    assert loaded_by("pass") == []
+    assert not [name for name in loaded_by("mf.Graph()") if name.startswith(("meshfold.mesh", "nats"))]
