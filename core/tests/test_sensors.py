@@ -96,7 +96,7 @@ def test_delays_grow_up_to_their_limit_and_ctrl_c_is_not_swallowed() -> None:
     assert [Retry(4, 1.0, 3.0, 4.0).pause(attempt) for attempt in range(1, 5)] == [1.0, 3.0, 4.0, 4.0]
     for bad in ({"times": -1}, {"backoff": -1.0}, {"factor": 0.5}):
         with pytest.raises(WiringError):
-            Retry(**bad)  # type: ignore[arg-type]
+            Retry(**bad)
 
     def interrupted() -> None:
         raise KeyboardInterrupt

@@ -90,6 +90,6 @@ def test_a_tool_that_nobody_names_is_found(tmp_path: Path) -> None:
 
 
 def test_missing_files_are_found(tmp_path: Path) -> None:
-    assert len(list(tidy.typed(tmp_path, []))) == len(tidy.ROOMS) + 1
+    assert len(list(tidy.typed(tmp_path, []))) == len(tidy.PACKAGES) + 1
     assert len(list(tidy.readmes(tmp_path, []))) == len(tidy.WITH_README) + 1
     assert found(tidy.test_folders, tmp_path, "core/tests/__init__.py", "")
