@@ -21,12 +21,12 @@ def clustered(mesh: LocalMesh) -> Generator[dict[str, EmbeddedServer]]:
     with contextlib.ExitStack() as stack:
         # Each port is held until its server starts.
         held = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        routes = ", ".join(f'"nats://127.0.0.1:{one.getsockname()[1]}"' for one in held)
+        routes = ", ".join(f'"nats://127.0.0.1:{listener.getsockname()[1]}"' for listener in held)
         servers: dict[str, EmbeddedServer] = {}
-        for name, one in zip("abc", held, strict=True):
-            extra = f'server_name: {name}\ncluster {{ name: local, listen: "127.0.0.1:{one.getsockname()[1]}", routes: [{routes}] }}\n'
-            one.close()
+        for name, listener in zip("abc", held, strict=True):
+            extra = f'server_name: {name}\ncluster {{ name: local, listen: "127.0.0.1:{listener.getsockname()[1]}", routes: [{routes}] }}\n'
+            listener.close()
             servers[name] = EmbeddedServer.start(mesh.state_dir / f"server-{name}", accounts, extra=extra)
             stack.callback(servers[name].stop)
-        mesh.announce(",".join(one.url for one in servers.values()))
+        mesh.announce(",".join(server.url for server in servers.values()))
         yield servers

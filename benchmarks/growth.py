@@ -45,9 +45,9 @@ def _round_robin(graph: Graph, routes: list[Route[float]], items: int) -> float:
     return (perf_counter_ns() - begin) / items
 
 
-def _best_ratio(one: Callable[[], float], other: Callable[[], float], rounds: int) -> float:
+def _best_ratio(measure: Callable[[], float], other: Callable[[], float], rounds: int) -> float:
     """Best of `one` over best of `other`, taken in turns: what else runs on the machine counts for neither."""
-    pairs = [(one(), other()) for _ in range(rounds)]
+    pairs = [(measure(), other()) for _ in range(rounds)]
     return min(pair[0] for pair in pairs) / min(pair[1] for pair in pairs)
 
 

@@ -122,14 +122,15 @@ async def _compare(mesh: LocalMesh, names: list[str], rounds: int) -> list[Resul
         for link in links.values():
             await _request_us(link, collect)
         for case, unit, measure in _CASES:
-            found = [
+            measured = [
                 {name: await measure(link, collect) for name, link in links.items()} for _ in range(rounds)
             ]
-            ours = [round(one["meshfold"], 1) for one in found]
+            ours = [round(by_link["meshfold"], 1) for by_link in measured]
             ratio = {
-                name: round(median(one["meshfold"] / one[name] for one in found), 4) for name in names[1:]
+                name: round(median(by_link["meshfold"] / by_link[name] for by_link in measured), 4)
+                for name in names[1:]
             }
-            peer = {name: round(median(one[name] for one in found), 1) for name in names[1:]}
+            peer = {name: round(median(by_link[name] for by_link in measured), 1) for name in names[1:]}
             results.append(Result(case, unit, median(ours), min(ours), max(ours), ratio, rounds, peer))
     return results
 

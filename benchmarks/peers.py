@@ -185,10 +185,10 @@ def with_peers(cases: Iterable[Case]) -> tuple[list[Case], list[str]]:
     missing: list[str] = []
     for name, load in _PEERS.items():
         try:
-            found = load()
+            cases_of_peer = load()
         except ImportError as error:
             missing.append(f"{name} is not measured: {error}")
             continue
-        for case, run in found.items():
+        for case, run in cases_of_peer.items():
             runs.setdefault(case, {})[name] = run
     return [replace(case, peers={**case.peers, **runs.get(case.name, {})}) for case in cases], missing

@@ -103,8 +103,8 @@ def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> l
             values.append(value)
             rate = (before + after) / 2
             peers["reference"].append((rate, value / rate))
-        peer = {name: round(statistics.median(one[0] for one in rows), 1) for name, rows in peers.items()}
-        ratio = {name: round(statistics.median(one[1] for one in rows), 4) for name, rows in peers.items()}
+        peer = {name: round(statistics.median(row[0] for row in rows), 1) for name, rows in peers.items()}
+        ratio = {name: round(statistics.median(row[1] for row in rows), 4) for name, rows in peers.items()}
         middle, low, high = (round(pick(values), 1) for pick in (statistics.median, min, max))
         results.append(Result(case.name, case.unit, middle, low, high, ratio, len(values), peer))
     return results

@@ -103,7 +103,8 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
         works: dict[Node, Work] = {}
         for name in ("a", "b"):
             mesh.grant(
-                name, *(Capability(Action.OWN, one) for one in ("state.internal.work.>", MEANS.address))
+                name,
+                *(Capability(Action.OWN, pattern) for pattern in ("state.internal.work.>", MEANS.address)),
             )
             node = stack.enter_context(mesh.node(name))
             declare = (

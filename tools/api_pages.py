@@ -47,17 +47,19 @@ def used(code: str) -> Iterator[Any]:
     for node in nodes:
         if isinstance(node, ast.ImportFrom) and (home := node.module or "").startswith("meshfold."):
             module = importlib.import_module(home)
-            yield from (getattr(module, one.name) for one in node.names if (one.asname or one.name) in words)
+            yield from (
+                getattr(module, alias.name) for alias in node.names if (alias.asname or alias.name) in words
+            )
 
 
 @cache
 def examples() -> dict[int, list[str]]:
     """Return references to the programs that use a thing, by its `id`. Several things have the same name."""
-    found: dict[int, list[str]] = {}
+    users: dict[int, list[str]] = {}
     for where, code in programs():
         for identity in set(map(id, used(code))):
-            found.setdefault(identity, []).append(where)
-    return found
+            users.setdefault(identity, []).append(where)
+    return users
 
 
 def has_example(thing: Any) -> bool:
@@ -76,7 +78,7 @@ def prose(thing: Any) -> str:
             continue
         part = re.sub(r"^:param ([^:]+):", r"- `\1`:", part)
         part = re.sub(r"^:raises ([^:]+):", r"- Raises `\1`", part).replace(":returns:", "- Returns")
-        parts.append(re.sub(r"(`[^`]*`)|\[", lambda found: found[1] or r"\[", part))
+        parts.append(re.sub(r"(`[^`]*`)|\[", lambda match: match[1] or r"\[", part))
     return re.sub(r"(^- .*(?:\n .*)*)\n(?=\n- )", r"\1", "\n\n".join(parts), flags=re.MULTILINE)
 
 
@@ -85,10 +87,10 @@ def signature(name: str, thing: Any) -> str:
     if inspect.isclass(thing) and (hasattr(thing, "__members__") or getattr(thing, "_is_protocol", False)):
         return ", ".join(f"`{member}`" for member in getattr(thing, "__members__", ()))
     try:
-        found = inspect.signature(thing)
+        parameters = inspect.signature(thing)
     except (TypeError, ValueError):
         return ""
-    text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", str(found))
+    text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", str(parameters))
     text = re.sub(r"ForwardRef\('(.*?)'\)", r"\1", text)
     text = re.sub(r"<function .*? at 0x\w+>|<[^<>]*>+", "...", re.sub(r"^\(self(, /)?(, )?", "(", text))
     text = re.sub(r"\b(meshfold|typing|collections)(\.[a-z_]+)*\.", "", text)
@@ -124,18 +126,18 @@ def section(name: str, thing: Any) -> Iterator[str]:
 
 def pages() -> dict[str, str]:
     """Return the text of each page by the name of its file."""
-    found = {"index.md": "# Python API\n\nWritten from the docstrings by `tools/api_pages.py`.\n\n"}
+    texts = {"index.md": "# Python API\n\nWritten from the docstrings by `tools/api_pages.py`.\n\n"}
     everyday = ", ".join(f"`{name}`" for name in importlib.import_module("meshfold").__all__)
-    found["index.md"] += (
+    texts["index.md"] += (
         f"`import meshfold as mf` has `mf.__version__` and the everyday names of these packages: {everyday}.\n\n"
     )
     for package, things in packages().items():
         file = f"{package.removeprefix('meshfold.')}.md"
         about = prose(importlib.import_module(package))
         parts = [part for name in sorted(things) for part in section(name, things[name]) if part]
-        found[file] = "\n\n".join([f"# {package}", about, *parts]) + "\n"
-        found["index.md"] += f"- [{package}]({file}): {' '.join(about.split(chr(10) * 2)[0].split())}\n"
-    return found
+        texts[file] = "\n\n".join([f"# {package}", about, *parts]) + "\n"
+        texts["index.md"] += f"- [{package}]({file}): {' '.join(about.split(chr(10) * 2)[0].split())}\n"
+    return texts
 
 
 def main() -> int:

@@ -166,7 +166,7 @@ class Faults:
 
 async def _toggle(mesh: ChaosMesh, name: str) -> None:
     """Add a node to the voters, or remove it."""
-    others = [one for one in mesh.voters if one != name]
+    others = [voter for voter in mesh.voters if voter != name]
     await mesh.change_voters(
         others[0], lambda admin: admin.remove(name) if name in mesh.voters else admin.add(name)
     )
@@ -198,7 +198,7 @@ class Checks:
             self._fail(repr(error))
 
     def _progress(self) -> dict[str, int]:
-        return {what: count for one in self._workloads for what, count in one.progress().items()}
+        return {what: count for workload in self._workloads for what, count in workload.progress().items()}
 
     async def recovery(self) -> None:
         """Check that every process runs, and wait until all load gets through."""
@@ -236,7 +236,7 @@ async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds:
     faults.long_share = 0.0
     names = ["v1", *[await mesh.add_spare() for _ in range(4)]]
     for number in range(1, rounds + 1):
-        for name in (*(one for one in names if one not in mesh.voters), *chance.sample(names, 4)):
+        for name in (*(other for other in names if other not in mesh.voters), *chance.sample(names, 4)):
             async with asyncio.TaskGroup() as group:
                 group.create_task(_toggle(mesh, name))
                 if chance.random() < 0.25:
@@ -265,7 +265,7 @@ async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]
         await asyncio.sleep(1.0)
         await driver.control_log.put("app/driver/x", b"")
         leader = mesh.leader()
-        follower, survivor = (one for one in mesh.voters if one != leader)
+        follower, survivor = (voter for voter in mesh.voters if voter != leader)
         role, victim = ("follower", follower) if number % 2 else ("leader", leader)
         began_s = time.monotonic()
         mesh.kill(victim)
@@ -305,9 +305,12 @@ async def run(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
         workloads = {name: ALL_WORKLOADS[name](mesh, driver) for name in options.workload or WORKLOADS}
         for workload in workloads.values():
             await workload.start()
-        faults = Faults(mesh, chance, [name for one in workloads.values() for name in one.killable])
+        faults = Faults(mesh, chance, [name for workload in workloads.values() for name in workload.killable])
         faults.more = [
-            kind for one in workloads.values() if isinstance(one, Durable) for kind in one.faults(faults)
+            kind
+            for workload in workloads.values()
+            if isinstance(workload, Durable)
+            for kind in workload.faults(faults)
         ]
         checks = Checks(mesh, workloads.values())
         with checks.recording():

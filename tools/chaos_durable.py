@@ -89,12 +89,12 @@ async def relay(node: Node, stop: asyncio.Event) -> None:
 
 def tally(acknowledged: set[int], numbers: list[int], counted: list[int]) -> dict[str, int]:
     """Count what is wrong with what a reader has received of the two routes."""
-    relayed = [one & ((1 << COUNT_SHIFT) - 1) for one in counted]
+    relayed = [seen & ((1 << COUNT_SHIFT) - 1) for seen in counted]
     return {
         "lost": len(acknowledged.difference(numbers)) + len(acknowledged.difference(relayed)),
         "repeated": len(numbers) - len(set(numbers)) + len(relayed) - len(set(relayed)),
         "out_of_order": sum(a > b for row in (numbers, relayed) for a, b in pairwise(row)),
-        "miscounted": sum(one >> COUNT_SHIFT != count for count, one in enumerate(counted, 1)),
+        "miscounted": sum(seen >> COUNT_SHIFT != count for count, seen in enumerate(counted, 1)),
     }
 
 

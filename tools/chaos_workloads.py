@@ -132,8 +132,8 @@ class Tally:
         self._counts[kind] += 1
         if self._counts[kind] <= EVIDENCE_MAX:
             texts = (
-                f"number {one.seq} of {one.incarnation.hex()} (value {one.value}, {' '.join(sorted(one.taints))})"
-                for one in events
+                f"number {event.seq} of {event.incarnation.hex()} (value {event.value}, {' '.join(sorted(event.taints))})"
+                for event in events
             )
             self._evidence.append(f"{time.strftime('%X')} {kind}: {' after '.join(texts)}")
 
@@ -245,8 +245,8 @@ class Decisions(Workload):
 
     async def _step(self) -> None:
         log = self.driver.control_log
-        found = await log.get(self.KEY)
-        value, version = (int(found.value), found.version) if found else (0, 0)
+        saved = await log.get(self.KEY)
+        value, version = (int(saved.value), saved.version) if saved else (0, 0)
         self._lost += not self._acknowledged <= value <= self._tried or version < self._index
         self._tried = value + 1
         index = await log.compare_and_set(self.KEY, b"%d" % self._tried, version)

@@ -50,7 +50,7 @@ class Value:
 def described(source: str) -> list[Value]:
     """Return all values that have a description, in the order of the file."""
     defaults = yaml.safe_load(source)
-    found: list[Value] = []
+    values: list[Value] = []
     path: list[tuple[int, str]] = []
     text: list[str] = []
     for line in source.splitlines():
@@ -70,9 +70,9 @@ def described(source: str) -> list[Value]:
         path = [*((i, key) for i, key in path if i < indent), (indent, match["key"])]
         if text:
             keys = [key for _, key in path]
-            found.append(Value(".".join(keys), _at(defaults, keys), " ".join(text)))
+            values.append(Value(".".join(keys), _at(defaults, keys), " ".join(text)))
         text = []
-    return found
+    return values
 
 
 def _at(defaults: Any, keys: list[str]) -> Any:
@@ -90,7 +90,9 @@ def undescribed(source: str) -> list[str]:
             return []
         if isinstance(node, dict) and node:
             return [
-                one for key, child in node.items() for one in walk(child, f"{path}.{key}" if path else key)
+                value
+                for key, child in node.items()
+                for value in walk(child, f"{path}.{key}" if path else key)
             ]
         return [path]
 
@@ -110,12 +112,12 @@ def schema(source: str) -> str:
     """Return values.schema.json with the current settings of nodes."""
     document = json.loads(source)
     node = dict(json_schema()["$defs"]["NodeSettings"])
-    properties = {key: one for key, one in node["properties"].items() if key not in SET_BY_CHART}
+    properties = {key: child for key, child in node["properties"].items() if key not in SET_BY_CHART}
     document["$defs"]["config"] = {"type": "object", "properties": properties, "additionalProperties": False}
     # A list or a map of plain values takes one line.
     text = json.dumps(document, indent=2)
     return (
-        re.sub(r"[{\[]\n(?:.*[^{\[\n]\n)*? *[}\]]", lambda found: json.dumps(json.loads(found[0])), text)
+        re.sub(r"[{\[]\n(?:.*[^{\[\n]\n)*? *[}\]]", lambda match: json.dumps(json.loads(match[0])), text)
         + "\n"
     )
 

@@ -74,7 +74,7 @@ def verdicts(document: dict[str, Any], *, short: bool = False) -> list[tuple[boo
     leader: dict[str, Any] = document.get("leader") or {}
     carried = delivered(document)
     refusals = named_refusals(document)
-    found = list(causes(document.get("why")))
+    chain = list(causes(document.get("why")))
     frames = broker.get("frames_seen", 0)
     routes_min, frames_min = (1, 1) if short else (ROUTES_MIN, FRAMES_MIN)
     distinct = {route.get("route") for route in carried}
@@ -93,8 +93,8 @@ def verdicts(document: dict[str, Any], *, short: bool = False) -> list[tuple[boo
             f"leader {leader.get('node')} in term {leader.get('term')}",
         ),
         (
-            any(cause.get("node") == CAUSE_NODE for cause in found),
-            f"{len(found)} causes of a derived event, some on {CAUSE_NODE}",
+            any(cause.get("node") == CAUSE_NODE for cause in chain),
+            f"{len(chain)} causes of a derived event, some on {CAUSE_NODE}",
         ),
         whole_trace(document.get("trace")),
     ]

@@ -33,12 +33,12 @@ def count(folder: Path) -> tuple[int, int, list[str]]:
     for path in sorted(folder.glob("*.xml")):
         for case in ElementTree.parse(path).iter("testcase"):
             name = f"{case.get('classname')}::{case.get('name')}"
-            found = outcome(case)
-            outcomes[name] = min(outcomes.get(name, found), found)  # failed < passed < skipped
+            result = outcome(case)
+            outcomes[name] = min(outcomes.get(name, result), result)  # failed < passed < skipped
     results = list(outcomes.values())
     passed = results.count("passed")
     failed = results.count("failed")
-    skipped = [f"{name}: {found}" for name, found in outcomes.items() if found.startswith("skipped")]
+    skipped = [f"{name}: {result}" for name, result in outcomes.items() if result.startswith("skipped")]
     for path in sorted(folder.glob("*.log")):
         for good, bad, ignored in CARGO.findall(path.read_text(encoding="utf-8", errors="replace")):
             passed += int(good)

@@ -53,11 +53,11 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
         reader = nodes[(place - 1) // options.fan_in]
         say(f"sharing the routes of {owner.name}")
         for number in range(place - 1, options.routes, options.nodes - 1):
-            one = route(owner.name, "load", f"r{number}", schema=Schema.float())
-            owner.share(one)
-            owner.graph.publish(one, 1.0)
-            reader.read(one)
-            publishers.append(partial(owner.graph.publish, one))
+            loaded = route(owner.name, "load", f"r{number}", schema=Schema.float())
+            owner.share(loaded)
+            owner.graph.publish(loaded, 1.0)
+            reader.read(loaded)
+            publishers.append(partial(owner.graph.publish, loaded))
         await asyncio.sleep(0.1)
 
     async def keep_publishing() -> None:
@@ -70,13 +70,13 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
 
 async def sample(page: Page, console: psutil.Process, seconds: int) -> dict[str, float]:
     """Return the shares of a core in percent, the updates per second, and the median age of the oldest figure at the top of the page."""
-    browser = [one for one in psutil.Process().children(recursive=True) if "chrom" in one.name()]
+    browser = [child for child in psutil.Process().children(recursive=True) if "chrom" in child.name()]
     await page.evaluate("ages.length = 0")
     begun = time.monotonic()
     for process in (console, *browser):
         process.cpu_percent()
     await asyncio.sleep(seconds)
-    shares = console.cpu_percent(), sum(one.cpu_percent() for one in browser if one.is_running())
+    shares = console.cpu_percent(), sum(process.cpu_percent() for process in browser if process.is_running())
     ages = await page.evaluate("ages")
     return {
         "console_percent": shares[0],
@@ -104,15 +104,15 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, dict[s
         say("waiting for all routes")
         await page.get_by_text(f"{options.routes:,}", exact=True).first.wait_for(timeout=WAIT_MS)
         await page.evaluate(COUNT_UPDATES)
-        found: dict[str, dict[str, float]] = {}
+        figures: dict[str, dict[str, float]] = {}
         for view in options.view or ["map"]:
             say(f"measuring {view}")
             await visit(page, f"{page.url.partition('#')[0]}#/{view}")
             await asyncio.sleep(WATCH_S)  # until the console has forgotten the previous view
-            found[view] = await sample(page, psutil.Process(ui.pid), options.seconds)
+            figures[view] = await sample(page, psutil.Process(ui.pid), options.seconds)
             if options.pictures:
                 await page.screenshot(path=options.pictures / f"{view.partition('/')[0]}.png")
-        return found
+        return figures
 
 
 if __name__ == "__main__":

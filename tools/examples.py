@@ -28,22 +28,22 @@ def head(path: Path) -> str:
     """Return the docstring of a Python file, or the first comment of a script."""
     text = path.read_text(encoding="utf-8")
     if path.suffix == ".py":
-        found = ast.get_docstring(ast.parse(text))
+        description = ast.get_docstring(ast.parse(text))
     else:
         lines = [line[2:] for line in text.splitlines()[1:] if line.startswith("# ")]
-        found = lines[0] if lines else None
-    if not found:
+        description = lines[0] if lines else None
+    if not description:
         raise SystemExit(
             f"examples: {path.relative_to(ROOT)} has no description: begin it with a docstring or comment"
         )
-    return " ".join(found.split())
+    return " ".join(description.split())
 
 
 def row(folder: Path, prefix: str) -> str:
     """Return the row of an example."""
     main = next(folder / name for name in MAIN if (folder / name).exists())
-    shows, found, needs = head(main).partition("Needs:")
-    if not found:
+    shows, separator, needs = head(main).partition("Needs:")
+    if not separator:
         raise SystemExit(f"examples: the description of {main.relative_to(ROOT)} does not contain 'Needs:'")
     return f"| [{folder.name}]({prefix}{folder.name}/{main.name}) | {shows.strip().rstrip('.')} | {needs.strip().rstrip('.')} |"
 

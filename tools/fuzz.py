@@ -126,12 +126,12 @@ def main() -> int:
     for name in options.target or TARGETS:
         seed = seed_of(options)
         target = TARGETS[name]()
-        count, ways, found = fuzz(target, seconds, seed)
+        count, ways, faults = fuzz(target, seconds, seed)
         sys.stdout.write(f"{target.name:<26} {count:>10,} inputs, {ways:>4} different results, seed {seed}\n")
-        if found:
+        if faults:
             path = Path(f"fuzz-{name}-{seed}.txt")
-            path.write_text(found)
-            sys.stdout.write(f"FOUND an error, written to {path}:\n{found[:2000]}\n")
+            path.write_text(faults)
+            sys.stdout.write(f"FOUND an error, written to {path}:\n{faults[:2000]}\n")
             failed = 1
     return failed
 

@@ -74,9 +74,9 @@ class Group:
         while time.monotonic() < end:
             said = subprocess.run(command, capture_output=True, check=False).stdout
             with contextlib.suppress(json.JSONDecodeError):
-                found = json.loads(said)
-                if found["leader"]:
-                    return str(found["leader"]), int(found["term"])
+                status = json.loads(said)
+                if status["leader"]:
+                    return str(status["leader"]), int(status["term"])
             time.sleep(0.2)
         logs = "".join(f"\n{path.name}: {path.read_text()}" for path in sorted(self._folder.glob("*.log")))
         raise TimeoutError(f"{self._folder.name} has no leader after {START_S:.0f} s{logs}")

@@ -238,9 +238,9 @@ def main() -> int:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         os.environ["MESHFOLD_CONTEXTS"] = f"{folder}/contexts"
-        found = run(args.mode, Path(folder) / "state", args.events, args.kills, args.seed, sys.stderr.write)
-    sys.stdout.write(json.dumps(found) + "\n")
-    return int(bool(found["missing"] or found["extra"]))
+        result = run(args.mode, Path(folder) / "state", args.events, args.kills, args.seed, sys.stderr.write)
+    sys.stdout.write(json.dumps(result) + "\n")
+    return int(bool(result["missing"] or result["extra"]))
 
 
 if __name__ == "__main__":

@@ -48,10 +48,10 @@ def normal(name: str) -> str:
 
 def requirement_name(text: str) -> str:
     """Return the normalized package name of a requirement."""
-    found = re.match(r"[A-Za-z0-9][A-Za-z0-9._-]*", text)
-    if found is None:
+    match = re.match(r"[A-Za-z0-9][A-Za-z0-9._-]*", text)
+    if match is None:
         raise SystemExit(f"lock: cannot read the requirement {text!r}")
-    return normal(found.group())
+    return normal(match.group())
 
 
 def export(options: tuple[str, ...]) -> str:
@@ -62,16 +62,16 @@ def export(options: tuple[str, ...]) -> str:
 
 def blocks(text: str) -> dict[str, str]:
     """Split a list into the lines of each package, with its version and hashes."""
-    found: dict[str, str] = {}
+    by_name: dict[str, str] = {}
     name = ""
     for line in text.splitlines():
         if line.startswith(("#", "-")) or not line.strip():
             continue
         if not line.startswith(" "):
             name = requirement_name(line)
-            found[name] = found.get(name, "")
-        found[name] += line + "\n"
-    return found
+            by_name[name] = by_name.get(name, "")
+        by_name[name] += line + "\n"
+    return by_name
 
 
 def declared() -> dict[str, set[str]]:
@@ -94,21 +94,21 @@ def declared() -> dict[str, set[str]]:
 
 def problems() -> list[str]:
     """Return every problem of the lists."""
-    found: list[str] = []
+    faults: list[str] = []
     for name, wanted in declared().items():
         path = FOLDER / name
         if not path.is_file():
-            found.append(f"requirements/{name} is missing")
+            faults.append(f"requirements/{name} is missing")
             continue
         text = path.read_text(encoding="utf-8")
         have = blocks(text)
-        found += [f"requirements/{name} does not contain {item}" for item in sorted(wanted - have.keys())]
-        found += [
+        faults += [f"requirements/{name} does not contain {item}" for item in sorted(wanted - have.keys())]
+        faults += [
             f"requirements/{name}: {item} has no hash" for item in have if "--hash=sha256:" not in have[item]
         ]
         if HOST.search(text):
-            found.append(f"requirements/{name} contains a URL or the option of a package index")
-    return found
+            faults.append(f"requirements/{name} contains a URL or the option of a package index")
+    return faults
 
 
 def write() -> None:
@@ -123,10 +123,10 @@ def main(arguments: list[str]) -> int:
     """Write the lists, or only check them."""
     if arguments != ["--check"]:
         write()
-    found = problems()
-    for line in found:
+    faults = problems()
+    for line in faults:
         sys.stderr.write(f"lock: {line}\n")
-    return 1 if found else 0
+    return 1 if faults else 0
 
 
 if __name__ == "__main__":

@@ -45,13 +45,13 @@ def names(root: Path = ROOT) -> list[str]:
 
 def main() -> int:
     """Write the list, or print the differences with `--check`."""
-    found = names()
+    public = names()
     if "--check" not in sys.argv[1:]:
-        (ROOT / LIST).write_text("".join(f"{name}\n" for name in found), "utf-8")
+        (ROOT / LIST).write_text("".join(f"{name}\n" for name in public), "utf-8")
         return 0
     listed = (ROOT / LIST).read_text("utf-8").splitlines()
-    added = sorted(set(found) - set(listed))
-    gone = sorted(set(listed) - set(found))
+    added = sorted(set(public) - set(listed))
+    gone = sorted(set(listed) - set(public))
     sys.stdout.writelines(f"{LIST}: {name} is public, but not in the list\n" for name in added)
     sys.stdout.writelines(f"{LIST}: {name} is in the list, but not public\n" for name in gone)
     return 1 if added or gone else 0

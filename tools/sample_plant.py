@@ -124,8 +124,8 @@ def wire(nodes: dict[str, Node]) -> None:
         nodes[shared.addr.owner].graph.flow.retain(shared, history=10_000)
     nodes["weather"].share(rain, contract="at_least_once", keep_bytes=2**24)
     for name, routes in READS.items():
-        for one in routes:
-            nodes[name].read(one)
+        for wired in routes:
+            nodes[name].read(wired)
     windows = (
         nodes["monitor"].graph.pipe(celsius).window(width=500_000_000, aggregate=mean(), partition_by=key)
     )

@@ -21,9 +21,9 @@ def component(kind: str, name: str, version: str) -> dict[str, str]:
 def main(lock: str) -> None:
     """Print the document."""
     crates = tomllib.loads(Path(lock).read_text(encoding="utf-8"))["package"]
-    found = {("pypi", one.name.lower().replace("_", "-"), one.version) for one in distributions()}
-    found |= {("cargo", one["name"], one["version"]) for one in crates}
-    components = [component(*one) for one in sorted(found)]
+    parts = {("pypi", package.name.lower().replace("_", "-"), package.version) for package in distributions()}
+    parts |= {("cargo", crate["name"], crate["version"]) for crate in crates}
+    components = [component(*part) for part in sorted(parts)]
     json.dump(
         {"bomFormat": "CycloneDX", "specVersion": "1.5", "version": 1, "components": components}, sys.stdout
     )

@@ -118,15 +118,15 @@ def main() -> None:
         os.environ["MESHFOLD_CONTEXTS"] = folder
         with LocalMesh(Path(folder) / "mesh") as mesh:
             if args.kind == "real":
-                found = real(mesh, args.nodes, args.routes, args.seconds)
+                figures = real(mesh, args.nodes, args.routes, args.seconds)
             else:
                 sys.path.append(str(Path(__file__).parent.parent / "mesh" / "tests" / "support"))
                 simulate = importlib.import_module("idle_mesh").simulate
                 # The collector would examine all nodes, and its time would count for one of them.
                 gc.disable()
-                found = asyncio.run(simulate(mesh, args.nodes, args.seconds))
+                figures = asyncio.run(simulate(mesh, args.nodes, args.seconds))
     sys.stdout.write(
-        json.dumps({"nodes": args.nodes} | {key: round(one, 4) for key, one in found.items()}) + "\n"
+        json.dumps({"nodes": args.nodes} | {key: round(figure, 4) for key, figure in figures.items()}) + "\n"
     )
 
 

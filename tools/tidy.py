@@ -75,8 +75,8 @@ def files(root: Path = ROOT) -> list[Path]:
         names = sorted({name for name in done.stdout.decode().split("\0") if name})
         return [Path(name) for name in names if (root / name).is_file()]
     skip = {".git", ".venv", "target", "dist", "__pycache__"}
-    found = (path.relative_to(root) for path in sorted(root.rglob("*")) if path.is_file())
-    return [path for path in found if not skip.intersection(path.parts)]
+    relative = (path.relative_to(root) for path in sorted(root.rglob("*")) if path.is_file())
+    return [path for path in relative if not skip.intersection(path.parts)]
 
 
 def text(path: Path, root: Path) -> str | None:
@@ -188,17 +188,17 @@ def bound_names(tree: ast.Module) -> set[str]:
 def exports(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that every public module has an `__all__`, a tuple of names that exist."""
     for path, tree in trees(root, [path for path in paths if is_public(path)]):
-        found = [
+        declared = [
             node.value
             for node in tree.body
             if isinstance(node, ast.Assign | ast.AnnAssign)
             for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
             if isinstance(target, ast.Name) and target.id == "__all__"
         ]
-        if len(found) != 1 or not isinstance(found[0], ast.Tuple):
+        if len(declared) != 1 or not isinstance(declared[0], ast.Tuple):
             yield f"{path}: define __all__ once, as a tuple"
             continue
-        names = [item.value for item in found[0].elts if isinstance(item, ast.Constant)]
+        names = [item.value for item in declared[0].elts if isinstance(item, ast.Constant)]
         defined = bound_names(tree)
         for name in names:
             if name not in defined:
@@ -221,9 +221,9 @@ def words(root: Path, paths: list[Path]) -> Iterator[str]:
     for path in paths:
         content = None if is_generated(path) else text(path, root)
         for number, line in enumerate((content or "").splitlines(), 1):
-            found = BANNED.search(line)
-            if found:
-                yield f"{path}:{number}: remove {found.group()!r}"
+            banned = BANNED.search(line)
+            if banned:
+                yield f"{path}:{number}: remove {banned.group()!r}"
 
 
 def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:

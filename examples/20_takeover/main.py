@@ -48,8 +48,8 @@ async def watch(controllers: dict[str, subprocess.Popen[bytes]]) -> None:
             if len(counts) == 60:
                 break
         pressing.cancel()
-    found = [counts[time] for time in sorted(counts)]
-    print("the count went on:", found == list(range(found[0], found[0] + 60)))
+    ordered = [counts[time] for time in sorted(counts)]
+    print("the count went on:", ordered == list(range(ordered[0], ordered[0] + 60)))
 
 
 controllers = {name: start(name) for name in ("controller-a", "controller-b")}

@@ -194,15 +194,15 @@ class Candidate:
         while True:
             sent_ns = self._clock.now()[1]
             try:
-                found = await self._electorate.campaign(self._name, claim, self._lease_s)
+                outcome = await self._electorate.campaign(self._name, claim, self._lease_s)
             except PASSING:
                 await asyncio.sleep(UNANSWERED_S)
                 continue
-            if isinstance(found, Busy):
-                await asyncio.sleep(found.retry_ms / 1000)
+            if isinstance(outcome, Busy):
+                await asyncio.sleep(outcome.retry_ms / 1000)
                 continue
             now_ns = self._clock.now()[1]
-            holding = Holding(sent_ns=sent_ns, held_ns=found.timing.held_ns, now_ns=now_ns)
+            holding = Holding(sent_ns=sent_ns, held_ns=outcome.timing.held_ns, now_ns=now_ns)
             if holding.valid(now_ns):
-                return Lease(found.token, holding, found.timing, self._electorate, self._clock)
+                return Lease(outcome.token, holding, outcome.timing, self._electorate, self._clock)
             # The answer took longer than the lease. Ask again with the same claim, which gets the same token.

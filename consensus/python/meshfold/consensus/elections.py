@@ -101,9 +101,9 @@ class Elections:
         :raises WiringError: if `name` is not a valid name of an election
         """
         table, version = await self._known(name)
-        found = table.campaign(name, asker, self._now_ns())
-        if not isinstance(found, Wanted):
-            return found
+        outcome = table.campaign(name, asker, self._now_ns())
+        if not isinstance(outcome, Wanted):
+            return outcome
         record = msgspec.json.encode(asker)
         try:
             if version == 0:
@@ -122,7 +122,7 @@ class Elections:
         known = await self._log.snapshot(PREFIX)
         own: list[str] = []
         if len(known) >= ELECTIONS_EACH_MAX:
-            own = [key for key, one in known.items() if _read(key, one.value).id == asker.id]
+            own = [key for key, saved in known.items() if _read(key, saved.value).id == asker.id]
         if len(own) >= ELECTIONS_EACH_MAX:
             whose = f"{asker.name} leads"
             crowd = own
@@ -181,5 +181,5 @@ class Elections:
     async def all(self) -> list[Leadership]:
         """Return the leaders of all elections that have one, sorted by name. Raises the same errors as `campaign`."""
         names = [key.removeprefix(PREFIX) for key in await self._log.snapshot(PREFIX)]
-        found = [await self.current(name) for name in names]
-        return [leadership for leadership in found if leadership is not None]
+        leaderships = [await self.current(name) for name in names]
+        return [leadership for leadership in leaderships if leadership is not None]

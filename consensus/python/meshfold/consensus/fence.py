@@ -86,17 +86,17 @@ class Fence:
                 f"cannot read the fence {self._path}: {error.strerror}", item=str(self._path)
             ) from error
         try:
-            found = msgspec.json.decode(data, type=_File)
+            content = msgspec.json.decode(data, type=_File)
         except msgspec.MsgspecError:
-            found = None
-        if found is None or found.crc != _crc(found.highest):
+            content = None
+        if content is None or content.crc != _crc(content.highest):
             raise StoreDamaged(
                 f"the fence {self._path} is damaged, so it cannot tell which tokens are too old",
                 fix="make sure that no former leader is still running, then delete the file",
                 path=str(self._path),
                 offset=0,
             )
-        return found.highest
+        return content.highest
 
     def _write(self, highest: dict[str, int]) -> None:
         fresh = self._path.with_suffix(self._path.suffix + ".new")

@@ -122,21 +122,23 @@ class KeyValues:
         """Return up to `limit` changes with an index above `after`, and the index up to which they are complete."""
         if after < self._forgotten:
             known = sorted((value.version, key, value.value) for key, value in self.values.items())
-            found = [
+            changes = [
                 Change(version, key, value)
                 for version, key, value in known
                 if after < version <= self._forgotten and key.startswith(prefix)
             ]
-            more = len(found) > limit
-            return found[:limit], found[limit - 1].index if more else self._forgotten
-        found = []
-        for at in range(bisect_right(self._history, after, key=lambda one: one.index), len(self._history)):
+            more = len(changes) > limit
+            return changes[:limit], changes[limit - 1].index if more else self._forgotten
+        changes = []
+        for at in range(
+            bisect_right(self._history, after, key=lambda change: change.index), len(self._history)
+        ):
             change = self._history[at]
             if change.key.startswith(prefix):
-                found.append(change)
-                if len(found) == limit:
-                    return found, change.index
-        return found, self.applied
+                changes.append(change)
+                if len(changes) == limit:
+                    return changes, change.index
+        return changes, self.applied
 
     async def grown(self, after: int) -> None:
         """Wait until an entry with an index above `after` is applied, or the log is closed."""
@@ -147,8 +149,8 @@ class KeyValues:
         """Yield every change with an index above `after`, in order, until the log is closed."""
         at = after
         while not self.ended:
-            found, at = self.changes(prefix, at, HISTORY_MAX)
-            for change in found:
+            changes, at = self.changes(prefix, at, HISTORY_MAX)
+            for change in changes:
                 yield change
             await self.grown(at)
 

@@ -198,8 +198,8 @@ class LogStore:
 
     def _newest(self, names: set[str]) -> int:
         """Return the newest complete generation, for a log whose hard state is lost."""
-        found = [int(name[4:]) for name in names if name.startswith("log.") and name[4:].isdigit()]
-        for generation in sorted(found, reverse=True):
+        generations = [int(name[4:]) for name in names if name.startswith("log.") and name[4:].isdigit()]
+        for generation in sorted(generations, reverse=True):
             if generation == 0 or self._read_snapshot(generation) is not None:
                 return generation
         return 0

@@ -227,7 +227,7 @@ class RaftLog:
         raft = self._raft
         gone = self.leader
         term = self._raft.term
-        others = [one for one in raft.members[0] if one != gone]
+        others = [voter for voter in raft.members[0] if voter != gone]
         if gone is None or raft.id not in others:
             return
         raft.forget_leader()

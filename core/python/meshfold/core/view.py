@@ -169,9 +169,9 @@ class GraphView:
         """
         self._sight.require(Action.META_READ, r)
         self._sight.require(Action.REPLAY_READ, r)
-        found = self._graph.replay(r, since=since, until=until)
+        replayed = self._graph.replay(r, since=since, until=until)
         self._access.note(self.principal, Action.REPLAY_READ, r.addr, True, f"replays from {since}")
-        return Replayed([self._shown(event) for event in found.events], found.missing)
+        return Replayed([self._shown(event) for event in replayed.events], replayed.missing)
 
     def open(self, event: Event[Any]) -> bytes:
         """Return the payload of an event from the memory of the graph, not from the event object. Needs PAYLOAD_OPEN.
@@ -180,16 +180,16 @@ class GraphView:
         :raises PayloadGone: if the graph no longer retains the payload
         """
         self._sight.require(Action.PAYLOAD_OPEN, event.route)
-        found = find_event(self._graph, event.producer, event.incarnation, event.route.tag, event.seq)
+        retained = find_event(self._graph, event.producer, event.incarnation, event.route.tag, event.seq)
         self._access.note(self.principal, Action.PAYLOAD_OPEN, event.route.addr, True, "opens", event.seq)
-        if found is None or found.payload is None:
+        if retained is None or retained.payload is None:
             raise PayloadGone(
                 f"the payload of {event.id} is no longer retained",
                 fix="open payloads earlier, or retain more with graph.flow.retain",
                 event=event.id,
                 route=event.route.text,
             )
-        return found.payload
+        return retained.payload
 
     def query(self, command: Command | str, *, limit: int = 100, after: str = "", **fields: Any) -> Answer:
         """Run a query like `Graph.query`. The answer contains only what this principal may see.
@@ -212,10 +212,10 @@ class GuardedStream(Readable[Event[T]], Generic[T]):
 
     def poll(self) -> tuple[Event[T]] | tuple[()] | None:
         """Take the next event."""
-        found = self._inner.poll()
-        if not found:
-            return found
-        shown = self._view.shown(self._route, found[0])
+        event = self._inner.poll()
+        if not event:
+            return event
+        shown = self._view.shown(self._route, event[0])
         if shown is None:
             self.close()
             return ()

@@ -82,7 +82,7 @@ def decode_caveats(data: bytes) -> tuple[Caveat, ...]:
 
     :raises FrameRejected: with reason `ext` for an unknown or repeated kind, a wrong order or a wrong length
     """
-    found: list[Caveat] = []
+    caveats: list[Caveat] = []
     at = 0
     while at < len(data):
         kind = data[at]
@@ -94,11 +94,11 @@ def decode_caveats(data: bytes) -> tuple[Caveat, ...]:
         value = data[at + 2 : at + 2 + size]
         if size != struct.calcsize(form) or len(value) != size:
             raise FrameRejected("ext", f"caveat {kind} has a wrong length")
-        if found and kind <= found[-1].kind:
+        if caveats and kind <= caveats[-1].kind:
             raise FrameRejected("ext", "caveats are repeated or not sorted")
         values = struct.unpack(form, value)
         if kind == CaveatKind.EPOCHS and values[0] > values[1]:
             raise FrameRejected("ext", "the first epoch of a caveat is after the last")
-        found.append(Caveat(CaveatKind(kind), values))
+        caveats.append(Caveat(CaveatKind(kind), values))
         at += 2 + size
-    return tuple(found)
+    return tuple(caveats)

@@ -67,7 +67,7 @@ class ChannelTable:
     def add_incoming(self, channel: Channel) -> None:
         """Accept requests on a channel. With too many, the one of its peer that was unused longest is dropped."""
         if len(known := self._from.get(channel.peer, ())) >= CHANNELS_EACH_MAX:
-            self._drop_incoming(min(known, key=lambda one: max(one.used_ms, one.begun_ms)))
+            self._drop_incoming(min(known, key=lambda other: max(other.used_ms, other.begun_ms)))
         elif len(self._incoming) >= CHANNELS_MAX:
             self._drop_incoming(next(iter(self._incoming.values())))
         self._incoming[channel.id] = channel

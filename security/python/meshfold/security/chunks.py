@@ -119,7 +119,7 @@ class Reassembly:
         return _opened(whole)
 
     def _begin(self, key: Key, whole: _Whole) -> _Whole:
-        mine = [one for one in self._open if one[1] == key[1]]
+        mine = [other for other in self._open if other[1] == key[1]]
         if len(mine) >= OPEN_OF_ONE_MAX:
             self._evict(mine[0])
         elif len(self._open) >= OPEN_MAX:
@@ -129,7 +129,7 @@ class Reassembly:
 
     def _bound(self, newest: Key) -> None:
         while self._size_bytes > OPEN_BYTES_MAX:
-            oldest = next(one for one in self._open if one != newest or len(self._open) == 1)
+            oldest = next(other for other in self._open if other != newest or len(self._open) == 1)
             self._evict(oldest)
 
     def _evict(self, key: Key) -> None:

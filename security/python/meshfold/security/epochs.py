@@ -133,22 +133,23 @@ class Epochs:
 
     def timeline(self, tokens: tuple[str, ...]) -> tuple[tuple[int, Vector], ...]:
         """Return the epochs of the node at `tokens` as (begin in ms, vector), in order. Cached, because every frame needs it."""
-        found = self._lines.get(tokens)
-        if found is None:
-            found = self._lines[tokens] = self._timeline(tokens)
-        return found
+        line = self._lines.get(tokens)
+        if line is None:
+            line = self._lines[tokens] = self._timeline(tokens)
+        return line
 
     def _timeline(self, tokens: tuple[str, ...]) -> tuple[tuple[int, Vector], ...]:
         size = len(tokens) + 1
         line: list[tuple[int, Vector]] = [(0, (0,) * size)]
         own = sorted(
-            (one for one in self.raises if one.shreddable and one.path == tokens), key=lambda one: one.epoch
+            (raised for raised in self.raises if raised.shreddable and raised.path == tokens),
+            key=lambda raised: raised.epoch,
         )
-        for one in own or self.raises:
-            if one.shreddable and not own:
+        for raised in own or self.raises:
+            if raised.shreddable and not own:
                 continue
-            if tokens[: len(one.path)] == one.path:
-                line.append((one.activate_ms, (one.vector + (0,) * size)[:size]))
+            if tokens[: len(raised.path)] == raised.path:
+                line.append((raised.activate_ms, (raised.vector + (0,) * size)[:size]))
         return tuple(line[1:] if own else line)
 
     def begun_by(self, now_ms: int) -> Epochs:
@@ -157,11 +158,12 @@ class Epochs:
         An epoch that begins more than `ANNOUNCED_MS_MAX` from now was announced by a voter whose clock is ahead.
         """
         late_ms = now_ms + ANNOUNCED_MS_MAX
-        if all(one.activate_ms <= late_ms for one in self.raises):
+        if all(raised.activate_ms <= late_ms for raised in self.raises):
             return self
         return Epochs(
             tuple(
-                replace(one, activate_ms=now_ms) if one.activate_ms > late_ms else one for one in self.raises
+                replace(raised, activate_ms=now_ms) if raised.activate_ms > late_ms else raised
+                for raised in self.raises
             )
         )
 
@@ -221,11 +223,11 @@ class Epochs:
     @property
     def size_bytes(self) -> int:
         """The size of all rotations in a policy record, in bytes."""
-        return sum(one.size_bytes for one in self.raises)
+        return sum(raised.size_bytes for raised in self.raises)
 
-    def with_raise(self, one: Raise, now_ms: int) -> Epochs:
+    def with_raise(self, raised: Raise, now_ms: int) -> Epochs:
         """Return a copy with one more rotation. Raises the same errors as `with_raises`."""
-        return self.with_raises((one,), now_ms)
+        return self.with_raises((raised,), now_ms)
 
     def with_raises(self, fresh: Sequence[Raise], now_ms: int) -> Epochs:
         """Return a copy with further rotations, and without those that no frame can use any more.
@@ -239,20 +241,22 @@ class Epochs:
         kept = raised._without_ended(now_ms - 2 * OVERLAP_MS)
         if kept.size_bytes > RAISES_BYTES_MAX:
             kept = raised._without_ended(now_ms)
-        if kept.size_bytes > max(RAISES_BYTES_MAX, self.size_bytes) and all(one.path for one in fresh):
+        if kept.size_bytes > max(RAISES_BYTES_MAX, self.size_bytes) and all(raised.path for raised in fresh):
             raise FrameRejected(
                 "limit",
                 f"the key rotations would need more than {RAISES_BYTES_MAX} bytes; rotate the keys of a shorter prefix",
             )
         return kept
 
-    def with_shredded(self, one: Raise) -> Epochs:
+    def with_shredded(self, raised: Raise) -> Epochs:
         """Return a copy that records that the keys of an epoch outside the tree were erased.
 
         If there is too little space, the oldest such records are removed.
         """
-        others = [known for known in self.raises if (known.path, known.vector) != (one.path, one.vector)]
-        made = Epochs((replace(one, kc=(bytes(32),) * _CLASSES), *others))
+        others = [
+            known for known in self.raises if (known.path, known.vector) != (raised.path, raised.vector)
+        ]
+        made = Epochs((replace(raised, kc=(bytes(32),) * _CLASSES), *others))
         while made.size_bytes > RAISES_BYTES_MAX and (old := [known for known in others if known.shredded]):
             others.remove(old[-1])
             made = Epochs((made.raises[0], *others))
@@ -266,12 +270,14 @@ class Epochs:
         kept: list[Raise] = []
         #: (outside the tree, path) of the nodes that were rotated by that time
         raised: set[tuple[bool, tuple[str, ...]]] = set()
-        for one in reversed(self.raises):
-            above = range(len(one.path) if one.shreddable else 0, len(one.path) + 1)
-            if one.shredded or not any((one.shreddable, one.path[:size]) in raised for size in above):
-                kept.append(one)
-            if one.activate_ms <= before_ms:
-                raised.add((one.shreddable, one.path))
+        for candidate in reversed(self.raises):
+            above = range(len(candidate.path) if candidate.shreddable else 0, len(candidate.path) + 1)
+            if candidate.shredded or not any(
+                (candidate.shreddable, candidate.path[:size]) in raised for size in above
+            ):
+                kept.append(candidate)
+            if candidate.activate_ms <= before_ms:
+                raised.add((candidate.shreddable, candidate.path))
         return Epochs(tuple(reversed(kept)))
 
 

@@ -46,8 +46,8 @@ class Guarded(ABC):
 
 
 def _in_child() -> None:
-    for one in list(_LIVE):
-        one.erase()
+    for holder in list(_LIVE):
+        holder.erase()
 
 
 os.register_at_fork(after_in_child=_in_child)

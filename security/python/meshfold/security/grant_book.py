@@ -205,13 +205,13 @@ class GrantBook:
         hit = self._decisions.get(key)
         if hit is not None and self._wall_ns() < hit[1]:
             return hit[0]
-        found = self._decide(principal, action, address)
-        if self._decided is not None and found[0].allowed:
-            self._decided(principal, action, address, found[0])
+        decision = self._decide(principal, action, address)
+        if self._decided is not None and decision[0].allowed:
+            self._decided(principal, action, address, decision[0])
         if len(self._decisions) >= DECISIONS_MAX:
             self._decisions.clear()
-        self._decisions[key] = found
-        return found[0]
+        self._decisions[key] = decision
+        return decision[0]
 
     def allows_any(self, principal: bytes, actions: Collection[Action], address: Address) -> bool:
         """Return whether a node may perform one of the actions. Only if it may perform none are they reported as refused."""
@@ -279,7 +279,7 @@ class GrantBook:
         The result is in ms since 1970; 0 means that all events are allowed. With several grants, the earliest time counts.
         """
         times = [
-            next((one.limit for one in capability.caveats if one.kind is CaveatKind.SINCE_MS), 0)
+            next((caveat.limit for caveat in capability.caveats if caveat.kind is CaveatKind.SINCE_MS), 0)
             for grant in self.grants_of(principal)
             for capability in grant.capabilities
             if capability.actions & action and matches(capability.pattern, address)

@@ -104,27 +104,27 @@ class Trust:
 
     def issuers(self, now_ms: int) -> frozenset[bytes]:
         """Return the public keys that may sign identities now: the root's key and those of valid certificates."""
-        found = {self.identity_root}
+        issuer_keys = {self.identity_root}
         for raw in self.certificates:
             try:
                 certificate = IssuerCertificate.parse(raw)
                 certificate.verify(cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms)
             except FrameRejected:
                 continue
-            found.add(certificate.identity_pub)
-        return frozenset(found)
+            issuer_keys.add(certificate.identity_pub)
+        return frozenset(issuer_keys)
 
     def with_certificates(self, raws: Iterable[bytes], now_ms: int) -> Trust:
         """Return a copy that also contains these certificates. Of each issuer, the one that ends last is kept.
 
         :raises FrameRejected: if a certificate is invalid, or with reason `limit` if there are more than 128 issuers
         """
-        newest = {one.identity_pub: one for one in map(IssuerCertificate.parse, self.certificates)}
-        for one in (IssuerCertificate.parse(raw) for raw in raws if raw not in self.certificates):
-            one.verify(cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms)
-            if one.not_after_ms >= newest.get(one.identity_pub, one).not_after_ms:
-                newest[one.identity_pub] = one
-        known = [one.raw for one in newest.values()]
+        newest = {known.identity_pub: known for known in map(IssuerCertificate.parse, self.certificates)}
+        for parsed in (IssuerCertificate.parse(raw) for raw in raws if raw not in self.certificates):
+            parsed.verify(cluster=self.cluster, root_pub=self.identity_root, now_ms=now_ms)
+            if parsed.not_after_ms >= newest.get(parsed.identity_pub, parsed).not_after_ms:
+                newest[parsed.identity_pub] = parsed
+        known = [latest.raw for latest in newest.values()]
         if len(known) > CERTIFICATES_MAX:
             raise FrameRejected("limit", f"more than {CERTIFICATES_MAX} certificates of issuers")
         return Trust(self.cluster, self.identity_root, self.grant_root, tuple(known))

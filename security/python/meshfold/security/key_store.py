@@ -125,10 +125,10 @@ class KeyStore(Guarded):
             path = self.folder / f"members-{epoch}-{activate_ms}.key"
             destroy(path)
             save_secret(path, key)
-        others = [one for one in self._members if one[0] != epoch]
+        others = [member_key for member_key in self._members if member_key[0] != epoch]
         kept = sorted([*others, (epoch, activate_ms, key)])[-MEMBERS_KEPT:]
         for old_epoch, old_ms, _ in (*self._members, (epoch, activate_ms, key)):
-            gone = all((old_epoch, old_ms) != one[:2] for one in kept)
+            gone = all((old_epoch, old_ms) != member_key[:2] for member_key in kept)
             if gone and self.folder is not None:
                 destroy(self.folder / f"members-{old_epoch}-{old_ms}.key")
         self._members = kept
@@ -197,11 +197,11 @@ class KeyStore(Guarded):
         """
         self.check_fork()
         # Copy the dictionaries, because other threads add and erase keys.
-        found = {f"root/{key_class}/{epoch}": key for (key_class, epoch), key in dict(self._roots).items()}
-        found |= {f"members/{epoch}/{from_ms}": key for epoch, from_ms, key in self._members}
+        by_name = {f"root/{key_class}/{epoch}": key for (key_class, epoch), key in dict(self._roots).items()}
+        by_name |= {f"members/{epoch}/{from_ms}": key for epoch, from_ms, key in self._members}
         for (key_class, tokens, epoch), key in dict(self._outside).items():
-            found[f"outside/{key_class}/{epoch}/{'.'.join(tokens)}"] = key
-        return found
+            by_name[f"outside/{key_class}/{epoch}/{'.'.join(tokens)}"] = key
+        return by_name
 
     def adopt(self, name: str, key: bytes) -> None:
         """Store a key from another voter. It replaces a key with the same name, and is on disk when this returns.

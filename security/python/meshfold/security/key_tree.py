@@ -141,7 +141,10 @@ class KeyTree:
 
     def commitments(self, tokens: Sequence[str], vector: Vector) -> tuple[bytes, ...]:
         """Return the commitments to the keys of a node, one for each class, as a `Raise` contains them."""
-        return tuple(commitment(one, tokens, vector, self.key(one, tokens, vector)) for one in CLASSES)
+        return tuple(
+            commitment(key_class, tokens, vector, self.key(key_class, tokens, vector))
+            for key_class in CLASSES
+        )
 
     def outside_commitments(self, tokens: tuple[str, ...], vector: Vector) -> tuple[bytes, ...]:
         """Return the commitments to the keys of a route outside the tree.
@@ -149,14 +152,15 @@ class KeyTree:
         :raises KeyMissing: if its keys were shredded
         """
         return tuple(
-            commitment(one, tokens, vector, self.store.outside(one, tokens, vector[-1])) for one in CLASSES
+            commitment(key_class, tokens, vector, self.store.outside(key_class, tokens, vector[-1]))
+            for key_class in CLASSES
         )
 
     def entries(self, grants: Iterable[Grant], epochs: Epochs, now_ms: int) -> dict[Slot, bytes]:
         """Return every key that the grants include, for the current and the announced epochs."""
-        found: dict[Slot, bytes] = {}
+        keys: dict[Slot, bytes] = {}
         derived: dict[Slot, bytes] = {}
-        for capability in dict.fromkeys(one for grant in grants for one in grant.capabilities):
+        for capability in dict.fromkeys(capability for grant in grants for capability in grant.capabilities):
             if not capability.actions & KEYED:
                 continue
             classes = key_classes(capability.actions)
@@ -167,9 +171,9 @@ class KeyTree:
                     if vector == current or from_ms > now_ms:
                         for key_class in classes:
                             slot = key_class, path, vector
-                            found[slot] = self._derive_once(slot, derived)
-            self._outside_entries(found, capability.pattern, classes, epochs, now_ms)
-        return found
+                            keys[slot] = self._derive_once(slot, derived)
+            self._outside_entries(keys, capability.pattern, classes, epochs, now_ms)
+        return keys
 
     def _derive_once(self, slot: Slot, derived: dict[Slot, bytes]) -> bytes:
         """As `key`, with the keys that were `derived` for the same packet. Its paths share most of their prefixes."""
@@ -186,28 +190,28 @@ class KeyTree:
 
         :param past: all key rotations since the mesh was created, in their order
         """
-        found: dict[Slot, bytes] = {}
+        keys: dict[Slot, bytes] = {}
         for key_class, path, vector in past_slots(grants, past):
             if vector[0] != OUTSIDE:
                 if self.store.has_root(vector[0]):
-                    found[key_class, path, vector] = self.key(key_class, path, vector)
+                    keys[key_class, path, vector] = self.key(key_class, path, vector)
             elif self.store.holds_outside(key_class, path, vector[-1]):
-                found[key_class, path, vector] = self.store.outside(key_class, path, vector[-1])
-        return found
+                keys[key_class, path, vector] = self.store.outside(key_class, path, vector[-1])
+        return keys
 
     def _outside_entries(
-        self, found: dict[Slot, bytes], pattern: str, classes: set[str], epochs: Epochs, now_ms: int
+        self, keys: dict[Slot, bytes], pattern: str, classes: set[str], epochs: Epochs, now_ms: int
     ) -> None:
         """Add the keys of shreddable routes that match a pattern. They cannot be derived from other keys."""
-        for one in epochs.raises:
-            if not one.shreddable or not pattern_covers(pattern, ".".join(one.path)):
+        for raised in epochs.raises:
+            if not raised.shreddable or not pattern_covers(pattern, ".".join(raised.path)):
                 continue
-            if one.vector != epochs.vector(one.path, now_ms) and one.activate_ms <= now_ms:
+            if raised.vector != epochs.vector(raised.path, now_ms) and raised.activate_ms <= now_ms:
                 continue
             for key_class in classes:
-                if self.store.holds_outside(key_class, one.path, one.epoch):
-                    found[key_class, one.path, one.vector] = self.store.outside(
-                        key_class, one.path, one.epoch
+                if self.store.holds_outside(key_class, raised.path, raised.epoch):
+                    keys[key_class, raised.path, raised.vector] = self.store.outside(
+                        key_class, raised.path, raised.epoch
                     )
 
     def packet(
@@ -232,14 +236,14 @@ class KeyTree:
         :param past: all key rotations since the mesh was created, for grants that include earlier epochs
         """
         held = list(grants)
-        found = self.past_entries(held, past) | self.entries(held, epochs or Epochs(), hlc >> 16)
+        by_slot = self.past_entries(held, past) | self.entries(held, epochs or Epochs(), hlc >> 16)
         members = self.store.members()
         body = bytes([len(members)])
         for epoch, activate_ms, key in members:
             body += struct.pack(">HQ", epoch, activate_ms) + key
-        body += struct.pack(">H", len(found))
+        body += struct.pack(">H", len(by_slot))
         parts: list[bytes] = []
-        for (key_class, tokens, vector), key in sorted(found.items()):
+        for (key_class, tokens, vector), key in sorted(by_slot.items()):
             kc = commitment(key_class, tokens, vector, key)
             head = key_class.encode() + bytes([len(tokens)]) + encode_path(tokens)
             parts.append(head + struct.pack(f">{len(vector)}H", *vector) + kc + key)

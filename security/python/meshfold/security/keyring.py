@@ -67,14 +67,14 @@ class Keyring(Guarded):
         :param now_ms: the current time, in ms since 1970
         :raises FrameRejected: with reason `commit` if an installed key does not match the voters' commitment
         """
-        for one in epochs.raises:
-            if one.shredded:
-                self.forget(one.path, one.vector)
+        for raised in epochs.raises:
+            if raised.shredded:
+                self.forget(raised.path, raised.vector)
                 continue
-            for key_class, kc in zip(CLASSES, one.kc, strict=True):
-                held = self._slots.get((key_class, one.path, one.vector))
-                if held is not None and commitment(key_class, one.path, one.vector, held) != kc:
-                    place = ".".join(one.path) or ">"
+            for key_class, kc in zip(CLASSES, raised.kc, strict=True):
+                held = self._slots.get((key_class, raised.path, raised.vector))
+                if held is not None and commitment(key_class, raised.path, raised.vector, held) != kc:
+                    place = ".".join(raised.path) or ">"
                     raise FrameRejected("commit", f"the key of {place} does not match the voters' commitment")
         self._epochs = epochs.begun_by(now_ms)
         self.suite = suite
@@ -127,7 +127,7 @@ class Keyring(Guarded):
         }
         slots = {slot: key for slot, key in everything.items() if slot not in past}
         self._check(slots)
-        known = {one[0]: one for one in self._members}
+        known = {member_key[0]: member_key for member_key in self._members}
         for epoch, activate_ms, key in members:
             # An epoch that begins too far ahead counts as begun, as in `Epochs.begun_by`.
             late = activate_ms > at_ms + ANNOUNCED_MS_MAX
@@ -141,7 +141,7 @@ class Keyring(Guarded):
 
     def _check(self, slots: dict[Slot, bytes]) -> None:
         """Refuse keys that differ from an installed key, or from the key that a majority of the voters committed to."""
-        raised = {(one.path, one.vector): one.kc for one in self._epochs.raises}
+        raised = {(raised.path, raised.vector): raised.kc for raised in self._epochs.raises}
         for (key_class, tokens, vector), key in slots.items():
             held = self._slots.get((key_class, tokens, vector))
             if held is not None and held != key:
@@ -180,11 +180,11 @@ class Keyring(Guarded):
             if key is None or (vector[0] == OUTSIDE and depth < DEPTH):
                 continue
             key = derive(key, key_class, tokens[:depth], tokens, vector)
-            found = key, commitment(key_class, tokens, vector, key)
+            committed = key, commitment(key_class, tokens, vector, key)
             if len(self._cache) >= CACHE_MAX:
                 self._cache.clear()
-            self._cache[key_class, address.text, vector] = found
-            return found
+            self._cache[key_class, address.text, vector] = committed
+            return committed
         entitled = self._entitled(key_class, tokens)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}"
@@ -210,11 +210,11 @@ class Keyring(Guarded):
             key = self._past.get(slot) or self._slots.get(slot)
             if key is not None and (vector[0] != OUTSIDE or depth == DEPTH):
                 key = derive(key, key_class, tokens[:depth], tokens, vector)
-                found = key, commitment(key_class, tokens, vector, key)
+                committed = key, commitment(key_class, tokens, vector, key)
                 if len(self._recorded) >= CACHE_MAX:
                     self._recorded.clear()
-                self._recorded[key_class, address.text, vector] = found
-                return found
+                self._recorded[key_class, address.text, vector] = committed
+                return committed
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}",
             fix="a grant with REPLAY_READ includes the keys of the policy epochs that it names",
@@ -230,7 +230,9 @@ class Keyring(Guarded):
 
     def _entitled(self, key_class: str, tokens: tuple[str, ...]) -> bool:
         """Return whether this node has a key, of any epoch, from which keys of the route can be derived."""
-        return any(one == key_class and tokens[: len(path)] == path for one, path, _ in self._slots)
+        return any(
+            held_class == key_class and tokens[: len(path)] == path for held_class, path, _ in self._slots
+        )
 
     def forget(self, tokens: tuple[str, ...], vector: Vector) -> int:
         """Erase the keys of one node of the tree and return how many there were."""

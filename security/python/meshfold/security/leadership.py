@@ -36,7 +36,7 @@ def check_leadership(
 
     :raises FrameRejected: with reason `fence` if no voter did
     """
-    voter = next((one for one in voters if one.tag == proof[:8]), None)
+    voter = next((voter for voter in voters if voter.tag == proof[:8]), None)
     if voter is not None and number < 2**64:
         try:
             verify(voter.node_pub, DOMAIN, _said(voter.cluster, leader, election, number), proof[8:])

@@ -308,8 +308,10 @@ class Opener(Guarded):
         if header.kind is not FrameKind.CHUNK or payload is None:
             return Opened(header, sender, meta, payload)
         key = address.digest, sender.tag, header.incarnation, header.first_seq
-        found = chunks.add(key, Chunk(meta, payload, bool(header.flags & Flags.LAST)))
-        return Opened(header, sender, *found) if found else Opened(header, sender, b"", None, partial=True)
+        complete = chunks.add(key, Chunk(meta, payload, bool(header.flags & Flags.LAST)))
+        return (
+            Opened(header, sender, *complete) if complete else Opened(header, sender, b"", None, partial=True)
+        )
 
     def _owner(
         self, address: Address, frame: bytes, plain_ok: bool, unsigned_ok: bool

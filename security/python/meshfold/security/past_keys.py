@@ -61,15 +61,15 @@ def _path(pattern: str) -> Path:
 
 def _terms(raises: Sequence[Raise], path: Path) -> list[_Term]:
     """Return every epoch that a node has had, oldest first."""
-    own = [one for one in raises if one.shreddable and one.path == path]
+    own = [raised for raised in raises if raised.shreddable and raised.path == path]
     if own:
-        return [_Term(one.vector, one.policy_epoch, one.activate_ms) for one in own]
+        return [_Term(raised.vector, raised.policy_epoch, raised.activate_ms) for raised in own]
     size = len(path) + 1
     terms = [_Term((0,) * size, 0, 0)]
     terms += [
-        _Term((one.vector + (0,) * size)[:size], one.policy_epoch, one.activate_ms)
-        for one in raises
-        if not one.shreddable and path[: len(one.path)] == one.path
+        _Term((raised.vector + (0,) * size)[:size], raised.policy_epoch, raised.activate_ms)
+        for raised in raises
+        if not raised.shreddable and path[: len(raised.path)] == raised.path
     ]
     return terms
 
@@ -77,18 +77,20 @@ def _terms(raises: Sequence[Raise], path: Path) -> list[_Term]:
 def _whole(raises: Sequence[Raise], path: Path, vector: Vector, last: int) -> bool:
     """Return whether no epoch below a node, during the given epoch of the node, began after the range."""
     return all(
-        one.policy_epoch <= last
-        for one in raises
-        if not one.shreddable
-        and len(one.path) > len(path)
-        and one.path[: len(path)] == path
-        and one.vector[: len(vector)] == vector
+        raised.policy_epoch <= last
+        for raised in raises
+        if not raised.shreddable
+        and len(raised.path) > len(path)
+        and raised.path[: len(path)] == path
+        and raised.vector[: len(vector)] == vector
     )
 
 
 def _nodes(raises: Sequence[Raise], path: Path) -> list[Path]:
     """Return the node of a grant, and every node below it that was ever rotated, shortest path first."""
-    below = {one.path for one in raises if len(one.path) > len(path) and one.path[: len(path)] == path}
+    below = {
+        raised.path for raised in raises if len(raised.path) > len(path) and raised.path[: len(path)] == path
+    }
     return [path, *sorted(below, key=len)]
 
 

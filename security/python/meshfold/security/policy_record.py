@@ -43,7 +43,7 @@ _HEAD: Final = struct.Struct(">2sBB16s32sQI32s")
 
 def voters_hash(voters: Iterable[Identity]) -> bytes:
     """Return a hash that identifies a set of voters."""
-    return hashlib.sha256(b"MF1 voters\0" + b"".join(sorted(one.node_pub for one in voters))).digest()
+    return hashlib.sha256(b"MF1 voters\0" + b"".join(sorted(voter.node_pub for voter in voters))).digest()
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class PolicyRecord:
         revoked = sorted(self.revoked)
         raises = self.epochs.raises
         out = struct.pack(">I", len(revoked)) + b"".join(revoked)
-        out += struct.pack(">H", len(raises)) + b"".join(one.encode() for one in raises)
+        out += struct.pack(">H", len(raises)) + b"".join(raised.encode() for raised in raises)
         decided = sorted(self.decided)
         out += struct.pack(">H", len(decided)) + b"".join(tag + inc for tag, inc in decided)
         return out if self.grace_ms == GRACE_MS else out + struct.pack(">I", self.grace_ms)

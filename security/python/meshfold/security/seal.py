@@ -206,9 +206,9 @@ class Sealer(Guarded):
         """
         return [
             self.events(
-                address, meta=one.place, payload=one.part, kind=FrameKind.CHUNK, last=one.last, **fields
+                address, meta=chunk.place, payload=chunk.part, kind=FrameKind.CHUNK, last=chunk.last, **fields
             )
-            for one in cut(meta, payload)
+            for chunk in cut(meta, payload)
         ]
 
     def _control_header(

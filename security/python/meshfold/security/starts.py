@@ -106,8 +106,8 @@ class StartBook:
 
     def rival(self, tag: bytes, incarnation: bytes) -> bytes | None:
         """Return the incarnation of the other copy if this one belongs to a clone, or None."""
-        _, one, other = self._fenced.get(tag, ("", b"", b""))
-        return {one: other, other: one}.get(incarnation)
+        _, first, other = self._fenced.get(tag, ("", b"", b""))
+        return {first: other, other: first}.get(incarnation)
 
     def note(self, record: StartRecord, mono_ms: int) -> bool:
         """Add a start record, and return whether it was new. Two records with the same predecessor reveal a clone.
@@ -121,13 +121,13 @@ class StartBook:
             return True
         lives = self._lives.setdefault(record.tag, [])
         known = [life.record for life in lives]
-        if any(one.incarnation == record.incarnation for one in known):
+        if any(other.incarnation == record.incarnation for other in known):
             return False
-        for one in known:
-            if one.predecessor == record.predecessor:
-                both = f"{one.incarnation.hex()} and {record.incarnation.hex()}"
+        for other in known:
+            if other.predecessor == record.predecessor:
+                both = f"{other.incarnation.hex()} and {record.incarnation.hex()}"
                 why = f"two incarnations follow {record.predecessor.hex()}: {both}"
-                self._fenced[record.tag] = why, one.incarnation, record.incarnation
+                self._fenced[record.tag] = why, other.incarnation, record.incarnation
         lives.append(_Life(record, mono_ms))
         lives.sort(key=lambda life: life.record.hlc)
         del lives[:-LIVES_EACH_MAX]
@@ -182,12 +182,12 @@ class StartBook:
         if hlc >> 16 > wall_ms + SKEW_MS:
             return False
         for life in self._lives.get(tag, []):
-            one = life.record
-            if one.predecessor == incarnation and hlc >= one.hlc and tag not in self._fenced:
+            started = life.record
+            if started.predecessor == incarnation and hlc >= started.hlc and tag not in self._fenced:
                 self._fenced[tag] = (
-                    f"{incarnation.hex()} continues although {one.incarnation.hex()} has replaced it",
+                    f"{incarnation.hex()} continues although {started.incarnation.hex()} has replaced it",
                     incarnation,
-                    one.incarnation,
+                    started.incarnation,
                 )
                 return True
         return False
@@ -207,7 +207,7 @@ class StartBook:
                     kept.append(life)
             if tag in self._lives:
                 self._lives[tag] = kept
-            if any((tag, one) in self._refused for one in self._fenced.get(tag, ())[1:]):
+            if any((tag, rival) in self._refused for rival in self._fenced.get(tag, ())[1:]):
                 del self._fenced[tag]
 
     def _refuse(self, tag: bytes, incarnation: bytes) -> None:

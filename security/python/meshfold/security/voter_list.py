@@ -61,18 +61,18 @@ class VoterList:
         cls, root: Authority, number: int, previous: Iterable[Identity], voters: Iterable[Voter], now_ms: int
     ) -> VoterList:
         """Create a list and sign it with the root key."""
-        made = cls(root.cluster, number, now_ms, tuple(one.node_pub for one in previous), tuple(voters))
+        made = cls(root.cluster, number, now_ms, tuple(voter.node_pub for voter in previous), tuple(voters))
         return replace(made, root_signature=root.sign(DOMAIN, made.head()))
 
     @property
     def identities(self) -> tuple[Identity, ...]:
         """The identities of the voters."""
-        return tuple(one.identity for one in self.voters)
+        return tuple(voter.identity for voter in self.voters)
 
     @property
     def keys(self) -> frozenset[bytes]:
         """The public keys of the voters."""
-        return frozenset(one.identity.node_pub for one in self.voters)
+        return frozenset(voter.identity.node_pub for voter in self.voters)
 
     @property
     def has_majority(self) -> bool:
@@ -84,7 +84,7 @@ class VoterList:
         out = struct.pack(_START, b"VL", 1, self.cluster, self.number, self.issued_ms)
         out += bytes([len(self.previous)]) + b"".join(self.previous) + bytes([len(self.voters)])
         return out + b"".join(
-            struct.pack(">H", len(part.raw)) + part.raw for one in self.voters for part in one
+            struct.pack(">H", len(part.raw)) + part.raw for voter in self.voters for part in voter
         )
 
     def encode(self) -> bytes:
@@ -138,10 +138,10 @@ class VoterList:
         root_signature = reader.take(64)
         signatures = tuple((reader.take(32), reader.take(64)) for _ in _counted(reader))
         reader.end()
-        found = cls(cluster, number, issued_ms, previous, voters, root_signature, signatures)
-        if not voters or len(found.keys) != len(voters):
+        parsed = cls(cluster, number, issued_ms, previous, voters, root_signature, signatures)
+        if not voters or len(parsed.keys) != len(voters):
             raise FrameRejected("format", "the voter list is empty, or names a voter twice")
-        return found
+        return parsed
 
 
 def _counted(reader: Reader) -> range:

@@ -81,8 +81,10 @@ class Voucher:
         :raises KeyMissing: if this voter has no keys of these epochs
         """
         vector = unpack_vector(key_epochs)
-        keys = {one: tree.key(one, address.tokens, vector) for one in "md"}
-        meta, payload = (commitment(one, address.tokens, vector, key) for one, key in keys.items())
+        keys = {key_class: tree.key(key_class, address.tokens, vector) for key_class in "md"}
+        meta, payload = (
+            commitment(key_class, address.tokens, vector, key) for key_class, key in keys.items()
+        )
         signer = issuer.certificate.raw, issuer.trust.grant_root
         body = msgspec.msgpack.encode(
             _Statement(*signer, address.text, producer, key_epochs, token, (meta, payload))

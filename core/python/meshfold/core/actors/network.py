@@ -634,10 +634,10 @@ class Network(Closing):
 
     def _installed(self, name: str) -> list[InstalledActor]:
         actors = self._runtime.actors.copy()
-        found = [actor for full, actor in actors.items() if f"{full}.".startswith(f"{name}.")]
-        if not found:
+        matching = [actor for full, actor in actors.items() if f"{full}.".startswith(f"{name}.")]
+        if not matching:
             raise unknown("running actor", name, actors)
-        return found
+        return matching
 
     def _use(self, actor: Addable, options: Mapping[str, Any]) -> Use:
         for option in options:

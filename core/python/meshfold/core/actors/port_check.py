@@ -52,7 +52,7 @@ def _tree(method: FunctionType) -> ast.FunctionDef | ast.AsyncFunctionDef | None
 
 def _uses(tree: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[tuple[str, ast.expr | ast.keyword]]:
     """Yield each place where the tick is given a port, with the side that the port must be on."""
-    tick = [one.arg for one in (*tree.args.posonlyargs, *tree.args.args)][1:2]
+    tick = [argument.arg for argument in (*tree.args.posonlyargs, *tree.args.args)][1:2]
     nodes = [node for statement in tree.body for node in ast.walk(statement)]
     for node in nodes:
         match node:
@@ -92,7 +92,12 @@ def _name(cls: type, port: ast.expr | ast.keyword, known: list[str]) -> str | No
 
 def _is_set(cls: type, name: str) -> bool:
     """Return whether the class or a base annotates an attribute, or assigns it in a method."""
-    methods = (one for base in cls.__mro__ for one in vars(base).values() if isinstance(one, FunctionType))
+    methods = (
+        attribute
+        for base in cls.__mro__
+        for attribute in vars(base).values()
+        if isinstance(attribute, FunctionType)
+    )
     steps = (step for method in methods for step in dis.get_instructions(inspect.unwrap(method)))
     annotated = any(name in inspect.get_annotations(base) for base in cls.__mro__)
     return annotated or any((step.opname, step.argval) == ("STORE_ATTR", name) for step in steps)

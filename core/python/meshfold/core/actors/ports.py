@@ -168,11 +168,11 @@ def check_wait(wait: object, item: str) -> None:
 
 def ports_of(actor: type, kind: type[P]) -> dict[str, P]:
     """Return the ports of one kind that a class declares or inherits, in the order of their declaration."""
-    found: dict[str, P] = {}
+    ports: dict[str, P] = {}
     for base in reversed(actor.__mro__):
         for name, port in vars(base).items():
             if isinstance(port, kind):
-                found[name] = port
+                ports[name] = port
             else:
-                found.pop(name, None)
-    return {name.removesuffix("_"): port for name, port in found.items()}
+                ports.pop(name, None)
+    return {name.removesuffix("_"): port for name, port in ports.items()}

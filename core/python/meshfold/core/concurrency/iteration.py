@@ -50,8 +50,8 @@ class Wake:
             self._waiting[event] = asyncio.get_running_loop()
             try:
                 # The event is registered already, so an item that arrives after this call sets it.
-                if (found := look()) is not None:
-                    return found
+                if (result := look()) is not None:
+                    return result
                 await event.wait()
             finally:
                 self._waiting.pop(event, None)
@@ -74,21 +74,21 @@ class Blocking(Iterator[T]):
         self._over = False
 
     def __next__(self) -> T:
-        found = None if self._over else self._poll() or self._later()
-        if not found:
+        item = None if self._over else self._poll() or self._later()
+        if not item:
             self._over = True
             raise StopIteration
-        return found[0]
+        return item[0]
 
     def _later(self) -> Found[T]:
         """Wait for the next item until the timeout."""
         end = None if self._timeout is None else time.monotonic() + self._timeout
-        while (found := self._poll()) is None:
+        while (item := self._poll()) is None:
             left = None if end is None else end - time.monotonic()
             if left is not None and left <= 0:
                 return None
             self._wait(left)
-        return found
+        return item
 
 
 class Readable(Closing, Generic[T]):
@@ -115,12 +115,12 @@ class Readable(Closing, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        found = self.poll()
-        if found is None:
-            found = await self.wake.until(self.poll)
-        if not found:
+        item = self.poll()
+        if item is None:
+            item = await self.wake.until(self.poll)
+        if not item:
             raise StopAsyncIteration
-        return found[0]
+        return item[0]
 
     def blocking(self, timeout: float | None = None) -> Iterator[T]:
         """Return a blocking iterator, for code without asyncio.

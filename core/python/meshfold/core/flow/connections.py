@@ -103,8 +103,8 @@ def disconnect(graph: Kernel, source: str, sink: str) -> FlowPolicy | None:
 
     :raises WiringError: if there is no such connection
     """
-    for number, found in connections(graph).items():
-        if (found.source.address, found.sink.address) == (source, sink):
+    for number, connection in connections(graph).items():
+        if (connection.source.address, connection.sink.address) == (source, sink):
             Edge(graph, number).close()
-            return found.given
+            return connection.given
     raise WiringError(f"there is no connection {source} -> {sink}", fix="make a new plan", item=source)

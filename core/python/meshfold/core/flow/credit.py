@@ -96,9 +96,9 @@ class FlowSnapshot:
 
 def credit_of_graph(graph: GraphBase) -> list[CreditInfo]:
     """Return the credit of all edges with a window, of readers on other nodes, and of windows on event time."""
-    found = credit_of_edges(graph)
-    by_edge = {info.edge: info for info in found}
-    return [*found, *_remote(graph, by_edge), *_windows(graph)]
+    edge_credits = credit_of_edges(graph)
+    by_edge = {info.edge: info for info in edge_credits}
+    return [*edge_credits, *_remote(graph, by_edge), *_windows(graph)]
 
 
 def credit_of_edges(graph: GraphBase) -> list[CreditInfo]:

@@ -57,7 +57,7 @@ def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
 
 def _cycles(ahead: dict[str, set[str]]) -> list[tuple[str, ...]]:
     """Return one cycle for each step that leads back into the current path. Every route is visited once."""
-    found: set[tuple[str, ...]] = set()
+    cycles: set[tuple[str, ...]] = set()
     done: set[str] = set()
     for start in sorted(ahead):
         # The current path: each route with its sinks that were not visited yet.
@@ -69,10 +69,10 @@ def _cycles(ahead: dict[str, set[str]]) -> list[tuple[str, ...]]:
                 del circling[last]
                 done.add(last)
             elif sink in circling:
-                found.add(_from_first([*circling], sink))
+                cycles.add(_from_first([*circling], sink))
             elif sink not in done:
                 circling[sink] = _sinks(ahead, sink)
-    return sorted(found)
+    return sorted(cycles)
 
 
 def _sinks(ahead: dict[str, set[str]], source: str) -> Iterator[str]:

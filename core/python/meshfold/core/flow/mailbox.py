@@ -260,8 +260,8 @@ class Consumer(Closing, Generic[T]):
         """
         if self._closed:
             raise WiringError("this consumer was closed", fix="make a new consumer", item=self.member)
-        found = self._base.receive(self.group, self.member)
-        return None if found is None else Delivery(self._base, *found)
+        leased = self._base.receive(self.group, self.member)
+        return None if leased is None else Delivery(self._base, *leased)
 
     def receive(self, timeout: float | None = None) -> Delivery[T] | None:
         """Lease the next entry to this consumer, and wait for one if necessary.
@@ -276,10 +276,10 @@ class Consumer(Closing, Generic[T]):
         while True:
             # Read before `receive_nowait`, so that an entry that arrives after it ends the wait.
             seen = self._base.changes
-            found = self.receive_nowait()
+            delivery = self.receive_nowait()
             left = None if end is None else end - time.monotonic()
-            if found is not None or (left is not None and left <= 0):
-                return found
+            if delivery is not None or (left is not None and left <= 0):
+                return delivery
             self._base.wait(seen, left)
 
     async def areceive(self) -> Delivery[T]:
@@ -293,8 +293,8 @@ class Consumer(Closing, Generic[T]):
 
     def __iter__(self) -> Iterator[Delivery[T]]:
         """Iterate over the entries that are available now."""
-        while (found := self.receive_nowait()) is not None:
-            yield found
+        while (delivery := self.receive_nowait()) is not None:
+            yield delivery
 
     async def aclose(self) -> None:
         """Call `close`. For `contextlib.aclosing`."""
@@ -495,10 +495,10 @@ def mailbox_note(graph: GraphBase, name: str) -> tuple[int, MailboxNote]:
 
     :raises WiringError: if no mailbox has this name
     """
-    found = installed_mailboxes(graph).get(name)
-    if found is None:
+    installed = installed_mailboxes(graph).get(name)
+    if installed is None:
         raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
-    return found
+    return installed
 
 
 def remove_mailbox(graph: GraphBase, name: str) -> None:

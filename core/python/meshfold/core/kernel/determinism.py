@@ -41,10 +41,10 @@ def transcript_of(graph: GraphBase) -> Transcript:
 
     :raises WiringError: if `record` was not called
     """
-    found = transcript(graph)
-    if found is None:
+    recorded = transcript(graph)
+    if recorded is None:
         raise WiringError("this graph has no transcript", fix="call record(graph) first", item="transcript")
-    return Transcript(*found)
+    return Transcript(*recorded)
 
 
 def rerun(graph: GraphBase, log: Iterable[Event[Any]], clock: LogClock) -> int:

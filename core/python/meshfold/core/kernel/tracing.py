@@ -77,7 +77,7 @@ class Tracing:
         if not 0 <= ratio <= 1:
             raise ValueError(f"ratio is {ratio}; use a number from 0 to 1")
         bound = min(_HALF - 1, int(ratio * _HALF))
-        roots, records = (_UNBOUNDED if one is None else one for one in (roots_per_s, records_per_s))
+        roots, records = (_UNBOUNDED if rate is None else rate for rate in (roots_per_s, records_per_s))
         _native.trace_start(self._graph, bound, roots if ratio > 0 else 0, records)
 
     def stop(self) -> None:

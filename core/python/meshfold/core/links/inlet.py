@@ -200,10 +200,10 @@ class Inlet:
         The second is None if bytes are not limited. The result is None if no reader of this graph makes producers wait.
         """
         with self._lock:
-            found = window_for(self._graph, self._route)
-            if found is None:
+            room = window_for(self._graph, self._route)
+            if room is None:
                 return None
-            events, size = found
+            events, size = room
             held = sum(held.batch.payload_bytes for held in self._held)
             return max(0, events - self.held), None if size is None else max(0, size - held)
 

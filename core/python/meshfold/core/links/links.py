@@ -111,12 +111,12 @@ class Links:
 
         :raises WiringError: if no link has this name
         """
-        found = self._links.get(name)
-        if found is None:
+        link = self._links.get(name)
+        if link is None:
             raise WiringError(
                 f"no link is named {name[:60]!r}", fix="register it with graph.links.register", item=name
             )
-        return found
+        return link
 
     def bridge(
         self,

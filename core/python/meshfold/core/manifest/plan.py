@@ -175,10 +175,10 @@ class Plan:
 
     def _route(self, address: str) -> Route[Any]:
         parsed = Address.parse(address)
-        found = route_of(self.features.kernel, parsed.tag)
-        if found is None:
+        known = route_of(self.features.kernel, parsed.tag)
+        if known is None:
             raise WiringError(f"no route {address}", item=address)
-        return found
+        return known
 
     def _declare(self, entry: RouteEntry) -> Callable[[], object]:
         parsed = Address.parse(entry.address)
@@ -265,12 +265,12 @@ class Plan:
         return partial(self._set_flow, before)
 
     def _call(self, name: str) -> Callable[..., Any]:
-        found = self.functions.get(name)
-        if found is None:
+        function = self.functions.get(name)
+        if function is None:
             raise WiringError(
                 f"the function {name!r} is missing", fix="pass functions={name: function}", item=name
             )
-        return found
+        return function
 
     def _operator(self, entry: OperatorEntry) -> Callable[[], object]:
         spec = EngineSpec()
@@ -281,8 +281,10 @@ class Plan:
                 spec.functions.append([(way, self._call(name)) for way, name in stage.functions])
             else:
                 spec.stages.append({"kind": stage.kind, "with": stage.config})
-        spec.inputs = [asdict(one) | {"route": spec.place(self._route(one.route))} for one in entry.inputs]
-        spec.sides = [asdict(one) | {"route": spec.place(self._route(one.route))} for one in entry.sides]
+        spec.inputs = [
+            asdict(source) | {"route": spec.place(self._route(source.route))} for source in entry.inputs
+        ]
+        spec.sides = [asdict(side) | {"route": spec.place(self._route(side.route))} for side in entry.sides]
         sink = None if entry.sink is None else self._route(entry.sink)
         observer = None if entry.observer is None else self._call(entry.observer)
         text = spec.finish(entry.name, entry.label, sink, exclusive=entry.exclusive)

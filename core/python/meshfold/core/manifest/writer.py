@@ -134,8 +134,8 @@ def flow_entry(settings: FlowSettings) -> FlowEntry | None:
         return None
 
     def by_address(policies: Mapping[Any, FlowPolicy]) -> dict[str, PolicyEntry]:
-        found = {r.address: policy_entry(policy) for r, policy in policies.items()}
-        return {address: entry for address, entry in sorted(found.items()) if entry is not None}
+        entries = {r.address: policy_entry(policy) for r, policy in policies.items()}
+        return {address: entry for address, entry in sorted(entries.items()) if entry is not None}
 
     return FlowEntry(policy_entry(settings.default), by_address(settings.sources), by_address(settings.sinks))
 

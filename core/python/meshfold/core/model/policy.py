@@ -124,9 +124,9 @@ def resolve(layers: Iterable[FlowPolicy | None]) -> FlowPolicy:
 
 
 @lru_cache(maxsize=64)
-def _composed(*found: FlowPolicy) -> FlowPolicy:
+def _composed(*policy: FlowPolicy) -> FlowPolicy:
     chosen = {
-        field.name: next((getattr(p, field.name) for p in found if getattr(p, field.name) is not None), None)
+        field.name: next((getattr(p, field.name) for p in policy if getattr(p, field.name) is not None), None)
         for field in fields(FlowPolicy)
     }
     return FlowPolicy(**chosen)

@@ -47,14 +47,14 @@ def dump_operators(graph: Kernel, meanwhile: Callable[[], object] = int) -> dict
         once()
         return [fold.save() for fold in folds_of(graph, number)]
 
-    found: dict[str, list[bytes]] = {}
+    by_name: dict[str, list[bytes]] = {}
     for name, states in checkpoint_rows(graph, functions):
-        if any(states) and found.setdefault(name, states) is not states:
+        if any(states) and by_name.setdefault(name, states) is not states:
             raise WiringError(
                 f"two operators are named {name}", fix="give each operator its own name", item=name
             )
     once()
-    return found
+    return by_name
 
 
 def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:

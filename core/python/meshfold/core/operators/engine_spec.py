@@ -87,10 +87,10 @@ def spec_text(name: str, spec: dict[str, Any]) -> str:
 
 
 def _scalar(setting: Any) -> Any:
-    found = plain_scalar(setting)
-    if found is None:
+    scalar = plain_scalar(setting)
+    if scalar is None:
         raise TypeError(f"an operator cannot have a {type(setting).__name__} as a setting")
-    return found
+    return scalar
 
 
 def literal(value: Any) -> Any:

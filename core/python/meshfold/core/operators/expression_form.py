@@ -16,7 +16,7 @@ def apply(name: str, *args: Any) -> Any:
     """Return the form of an operation or a function."""
     level = [*args]
     for _ in range(_LONG_LEVELS):
-        operations = [found for found in map(operation_of, level) if found is not None]
+        operations = [operation for operation in map(operation_of, level) if operation is not None]
         if not operations:
             return {"op": name, "args": [*args]}
         level = [*{id(arg): arg for _, operands in operations for arg in operands}.values()]

@@ -141,26 +141,26 @@ class _Reader:
     def _operation(self, node: ast.expr) -> tuple[str, list[ast.expr]]:
         match node:
             case ast.BinOp(left, op, right) if type(op) in _OPERATORS:
-                found = _OPERATORS[type(op)], [left, right]
+                parsed = _OPERATORS[type(op)], [left, right]
             case ast.BoolOp(either, operands):
-                found = _OPERATORS[type(either)], operands
+                parsed = _OPERATORS[type(either)], operands
             case ast.UnaryOp(ast.USub() | ast.Not() as sign, operand):
-                found = "not" if isinstance(sign, ast.Not) else "neg", [operand]
+                parsed = "not" if isinstance(sign, ast.Not) else "neg", [operand]
             case ast.Compare():
-                found = self._comparison(node)
+                parsed = self._comparison(node)
             case ast.IfExp(condition, then, otherwise):
-                found = "if_else", [condition, then, otherwise]
+                parsed = "if_else", [condition, then, otherwise]
             case ast.List(items) | ast.Tuple(items):
-                found = "list", items
+                parsed = "list", items
             case ast.Dict(names, values) if all(names):
-                found = "object", [part for pair in zip(names, values, strict=True) for part in pair if part]
+                parsed = "object", [part for pair in zip(names, values, strict=True) for part in pair if part]
             case ast.Call(ast.Name(name), args, []):
-                found = self._function(node, name, len(args)), args
+                parsed = self._function(node, name, len(args)), args
             case ast.Call():
                 raise self._at(node, "a method, or an argument with a name", "write lower(name)")
             case _:
                 raise self._at(node, "this part of Python is not supported", "use arithmetic, and, or, not")
-        return found
+        return parsed
 
     def _comparison(self, node: ast.Compare) -> tuple[str, list[ast.expr]]:
         def compare(left: ast.expr, op: ast.cmpop, right: ast.expr) -> ast.expr:

@@ -137,8 +137,8 @@ def _value(parts: Any, own: type) -> Any:
         import numpy as np
 
         dtype, array, shape, data = rest
-        found = np.frombuffer(data, dtype).reshape(shape).copy()
-        return found if array else found[()]
+        restored = np.frombuffer(data, dtype).reshape(shape).copy()
+        return restored if array else restored[()]
     if name != "record":
         return _BY_NAME[name](*(_value(part, own) for part in rest))
     kind: Any = _class(rest[0], own)
@@ -168,9 +168,9 @@ def _class(name: str, own: type) -> type | None:
     if not name:
         return own
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
+    target: Any = sys.modules.get(module)
     for step in path.split("."):
-        found = getattr(found, step, None)
+        target = getattr(target, step, None)
     records = (enum.Enum, msgspec.Struct, tuple)
-    is_record = isinstance(found, type) and (dataclasses.is_dataclass(found) or issubclass(found, records))
-    return found if is_record else None
+    is_record = isinstance(target, type) and (dataclasses.is_dataclass(target) or issubclass(target, records))
+    return target if is_record else None

@@ -52,10 +52,12 @@ class ChunkIndex:
 
         :raises PayloadDamaged: if it does not have one hash for each chunk
         """
-        found = cls(int.from_bytes(raw[:8]), raw)
-        if len(raw) != _HEAD.size + found.count * _HASH_BYTES:
-            raise PayloadDamaged(f"a payload of {route} has an invalid index", route=route, digest=found.root)
-        return found
+        parsed = cls(int.from_bytes(raw[:8]), raw)
+        if len(raw) != _HEAD.size + parsed.count * _HASH_BYTES:
+            raise PayloadDamaged(
+                f"a payload of {route} has an invalid index", route=route, digest=parsed.root
+            )
+        return parsed
 
     @property
     def count(self) -> int:

@@ -138,16 +138,16 @@ class Payloads:
         :raises PayloadDamaged: if the payload does not match its digest
         :raises WouldBlock: if too many payloads are being fetched and `wait` is False
         """
-        found = self._event(event)
-        if found.payload is not None:
-            return OpenedPayload(found, found.payload)
-        plane = self._plane(found.route)
-        reference = found.payload_reference or ""
-        if found.producer == self._graph.producer and plane.is_whole(reference):
-            return OpenedPayload(found, plane.open(reference, found.id, wait))
-        with self.reader(found) as reader:
+        carrier = self._event(event)
+        if carrier.payload is not None:
+            return OpenedPayload(carrier, carrier.payload)
+        plane = self._plane(carrier.route)
+        reference = carrier.payload_reference or ""
+        if carrier.producer == self._graph.producer and plane.is_whole(reference):
+            return OpenedPayload(carrier, plane.open(reference, carrier.id, wait))
+        with self.reader(carrier) as reader:
             plane.check_size(reader.size)
-            return OpenedPayload(found, reader.readall())
+            return OpenedPayload(carrier, reader.readall())
 
     def reader(self, event: Event[T] | Route[T]) -> PayloadReader:
         """Open the payload of an event, or of the newest event of a route, as a seekable binary file.
@@ -160,8 +160,10 @@ class Payloads:
         :raises TransportTimeout: if that node does not answer
         :raises WiringError: if waiting for that node would block the event loop of this one
         """
-        found = self._event(event)
-        return PayloadReader(self._source(found), found.route.text, self._plane(found.route).policy.opens)
+        carrier = self._event(event)
+        return PayloadReader(
+            self._source(carrier), carrier.route.text, self._plane(carrier.route).policy.opens
+        )
 
     def chunks(self, r: Route[Any], reference: str) -> Fetch:
         """Return the chunks of a payload that this graph published. A node uses this to answer other nodes.
@@ -182,10 +184,10 @@ class Payloads:
     def _event(self, event: Event[T] | Route[T]) -> Event[T]:
         if not isinstance(event, Route):
             return event
-        found = self._graph.latest(event)
-        if found is None:
+        newest = self._graph.latest(event)
+        if newest is None:
             raise PayloadGone(f"{event.text} has no event", fix="publish first", event="", route=event.text)
-        return found
+        return newest
 
     def _source(self, event: Event[Any]) -> Fetch:
         reference = event.payload_reference

@@ -98,8 +98,8 @@ class PayloadReader(io.RawIOBase):
                 running.append(pool.submit(self._complete_chunk, path, number))
                 if len(running) == self._opens:
                     progress(running.popleft().result())
-            for one in running:
-                progress(one.result())
+            for fetch in running:
+                progress(fetch.result())
 
     def _complete_chunk(self, path: Path, number: int) -> int:
         """Write a chunk unless the file has it. Return where it ends."""

@@ -32,7 +32,7 @@ class Reference(NamedTuple):
 
         :raises PayloadGone: if the text is not a reference
         """
-        found = _FORM.fullmatch(text)
-        if found is None:
+        match = _FORM.fullmatch(text)
+        if match is None:
             raise PayloadGone(f"{text[:60]!r} does not refer to a lazy payload", event="", route="")
-        return cls(found[1], found[2], int(found[3]), int(found[4]), found[5])
+        return cls(match[1], match[2], int(match[3]), int(match[4]), match[5])

@@ -73,15 +73,15 @@ def visible(graph: Kernel, sight: Sight, text: str, action: Action) -> Route[Any
     :raises GrantDenied: if the reader may see the route but not take the action
     """
     address = Address.parse(text)
-    found = route_of(graph, address.tag)
-    if found is None or not sight.sees(Action.META_READ, address):
+    known = route_of(graph, address.tag)
+    if known is None or not sight.sees(Action.META_READ, address):
         raise WiringError(
             f"no route {address.short} in this graph",
             fix="list the routes with the query `catalog`",
             item=address.short,
         )
-    sight.require(action, found)
-    return found
+    sight.require(action, known)
+    return known
 
 
 def _route_rows(features: Features, routes: Iterable[Route[Any]]) -> Iterator[say.RouteRow]:
@@ -217,15 +217,15 @@ def replay(features: Features, sight: Sight, q: ask.Replay) -> Keyed:
 
 
 def _find(features: Features, sight: Sight, event: str, action: Action) -> Event[Any]:
-    found = find_event(features.kernel, *parse_event_id(event))
-    if found is None or not sight.sees(Action.META_READ, found.route.addr):
+    retained = find_event(features.kernel, *parse_event_id(event))
+    if retained is None or not sight.sees(Action.META_READ, retained.route.addr):
         raise WiringError(
             f"no event {event} is retained in this graph",
             fix="check the id, or ask the node that published the event",
             item=event,
         )
-    sight.require(action, found.route)
-    return found
+    sight.require(action, retained.route)
+    return retained
 
 
 def trace(features: Features, sight: Sight, q: ask.Trace) -> Keyed:
@@ -317,12 +317,12 @@ def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
 def shadow(features: Features, sight: Sight, q: ask.Shadow) -> Keyed:
     """Yield the state of one write binding."""
     r = visible(features.kernel, sight, q.route, Action.META_READ)
-    found = next((shadow for shadow in features.writes.shadows() if shadow.binding.request == r), None)
-    if found is None:
+    installed = next((shadow for shadow in features.writes.shadows() if shadow.binding.request == r), None)
+    if installed is None:
         raise WiringError(f"{r.text} is not bound here", fix="bind it with graph.writes.bind", item=r.text)
-    for part in (found.binding.desired, found.binding.reported, found.binding.effective):
+    for part in (installed.binding.desired, installed.binding.reported, installed.binding.effective):
         sight.require(Action.PAYLOAD_OPEN, part)
-    state = found.state()
+    state = installed.state()
 
     def document(event: Event[Any] | None) -> dict[str, Any] | None:
         return None if event is None or not sight.opens(event) else queried_event(event)
@@ -352,11 +352,11 @@ def taints(features: Features, sight: Sight, q: ask.Taints) -> Keyed:
     bound = taint_bound(features.kernel, r)
     declared = None if bound.declared is None else sorted(map(str, bound.declared))
     yield "0", say.BoundRow(r.text, declared, sorted(map(str, bound.seen)))
-    found: dict[str, list[str]] = {}
+    by_taint: dict[str, list[str]] = {}
     for event in native_kept(features.kernel, r):
         for taint in event.taints:
-            found.setdefault(taint, []).append(event.id)
-    for taint, events in sorted(found.items()):
+            by_taint.setdefault(taint, []).append(event.id)
+    for taint, events in sorted(by_taint.items()):
         yield f"1 {taint}", say.TaintRow(r.text, taint, events[0], len(events))
 
 

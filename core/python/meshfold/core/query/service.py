@@ -114,8 +114,8 @@ class QueryService(Closing):
             self._answer(event, say.Answer(error=error.code, message=str(error)))
             return
 
-        def seen(found: Event[Any]) -> None:
-            self._seen(watch, found)
+        def seen(event: Event[Any]) -> None:
+            self._seen(watch, event)
 
         subscription = self._features.kernel.observe(watched, seen, replay_latest=False)
         watch = _Watch(subscription, _deadline(self._features, event), command.count, event)

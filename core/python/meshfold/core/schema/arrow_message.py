@@ -47,8 +47,8 @@ def check_message(data: bytes) -> None:
 def _u32(meta: bytes, at: int) -> int:
     if at < 0:
         raise IndexError(at)
-    (found,) = struct.unpack_from("<I", meta, at)
-    return int(found)
+    (number,) = struct.unpack_from("<I", meta, at)
+    return int(number)
 
 
 def _slot(meta: bytes, table: int, slot: int) -> int | None:

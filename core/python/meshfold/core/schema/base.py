@@ -266,9 +266,9 @@ class Schema(Generic[T]):
         from meshfold.core.schema.contract import register
 
         schema: Schema[Any] = older if isinstance(older, Schema) else Schema.of(older)
-        found = copy.copy(self)
-        found.upcasters = register(self, self.upcasters, schema, mapper)
-        return found
+        accepting = copy.copy(self)
+        accepting.upcasters = register(self, self.upcasters, schema, mapper)
+        return accepting
 
     def merged(self, rule: MergeRule) -> Schema[T]:
         """Return a copy for a `latest` route whose keys several sites write. `Node.merge` applies the rule.
@@ -283,7 +283,7 @@ class Schema(Generic[T]):
             the sites' numbers
         :raises SchemaMismatch: if the rule is unknown, or does not fit the type
         """
-        found: Schema[T] = Schema(
+        combined: Schema[T] = Schema(
             self.kind,
             name=self.name,
             unit=self.unit,
@@ -292,8 +292,8 @@ class Schema(Generic[T]):
             codec=self.codec,
             merge=rule,
         )
-        found.upcasters = self.upcasters
-        return found
+        combined.upcasters = self.upcasters
+        return combined
 
     def upcast(self, identity: Bytes, data: Bytes) -> Bytes:
         """Convert the bytes of an event from the schema with this identity to the present schema.
@@ -315,14 +315,14 @@ class Schema(Generic[T]):
 
     def descriptor(self) -> dict[Text, Any]:
         """Return the kind, name, version, unit, merge rule and shape as plain JSON data. The identity is the hash of it."""
-        found: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
+        described: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
         if self.unit is not None:
-            found["unit"] = self.unit
+            described["unit"] = self.unit
         if self.merge is not None:
-            found["merge"] = self.merge
+            described["merge"] = self.merge
         if self.codec is not None and self.codec.shape:
-            found["shape"] = self.codec.shape
-        return found
+            described["shape"] = self.codec.shape
+        return described
 
     def encode(self, value: T, where: Text = "") -> Bytes:
         """Encode a value.

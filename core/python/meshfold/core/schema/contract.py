@@ -76,16 +76,16 @@ def register(
     if older.id in known:
         raise _refused(to, older, "it is registered already", "keep one of the two")
     step = mapper or automatic(to, older)
-    found = dict(known)
-    found[older.id] = Upcaster(older, step)
+    updated = dict(known)
+    updated[older.id] = Upcaster(older, step)
     for identity, way in older.upcasters.items():
-        if identity != to.id and identity not in found:
-            found[identity] = Upcaster(way.schema, _chain(way.mapper, step))
-    if len(found) > UPCASTERS_MAX:
+        if identity != to.id and identity not in updated:
+            updated[identity] = Upcaster(way.schema, _chain(way.mapper, step))
+    if len(updated) > UPCASTERS_MAX:
         raise _refused(
             to, older, f"more than {UPCASTERS_MAX} versions", "drop versions nobody sends any more"
         )
-    return found
+    return updated
 
 
 def _chain(first: Callable[[Any], Any], then: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -130,8 +130,8 @@ def _resolved(shape: dict[str, Any]) -> dict[str, Any]:
             return [follow(item, open_) for item in node]
         return node
 
-    found: dict[str, Any] = follow(shape, ())
-    return found
+    resolved: dict[str, Any] = follow(shape, ())
+    return resolved
 
 
 def _lost(ours: dict[str, Any], theirs: dict[str, Any], path: str) -> set[str]:

@@ -129,10 +129,10 @@ def _class_of(of: Any) -> type | None:
 
 def _plain_scalar(value: Any) -> Any:
     """Convert a NumPy scalar to a Python number. msgspec calls this for types it does not know."""
-    found = plain_scalar(value)
-    if found is None:
+    scalar = plain_scalar(value)
+    if scalar is None:
         raise TypeError(f"a {type(value).__name__} has no JSON form")
-    return found
+    return scalar
 
 
 _ENCODER = msgspec.json.Encoder(enc_hook=_plain_scalar)

@@ -75,18 +75,18 @@ def _shape(root: Descriptor) -> dict[str, Any]:
     types: dict[str, Any] = {}
     open_: list[Descriptor | EnumDescriptor] = [root]
     while open_:
-        found = open_.pop()
-        if found.full_name in types:
+        message = open_.pop()
+        if message.full_name in types:
             continue
         if len(types) >= TYPES_MAX:
             raise SchemaMismatch(
                 f"{root.full_name} reaches more than {TYPES_MAX} types", expected="fewer", found="more"
             )
-        if isinstance(found, EnumDescriptor):
-            types[found.full_name] = {"enum": [[value.name, value.number] for value in found.values]}
+        if isinstance(message, EnumDescriptor):
+            types[message.full_name] = {"enum": [[value.name, value.number] for value in message.values]}
             continue
         rows: list[dict[str, Any]] = []
-        for field in sorted(found.fields, key=lambda field: field.number):
+        for field in sorted(message.fields, key=lambda field: field.number):
             row: dict[str, Any] = {"name": field.name, "number": field.number, "type": field.type}
             for key, holds in (
                 ("repeated", field.is_repeated),
@@ -104,9 +104,9 @@ def _shape(root: Descriptor) -> dict[str, Any]:
             if field.containing_oneof is not None:
                 row["oneof"] = field.containing_oneof.name
             rows.append(row)
-        types[found.full_name] = {"fields": rows}
-        if found.GetOptions().map_entry:
-            types[found.full_name]["map"] = True
+        types[message.full_name] = {"fields": rows}
+        if message.GetOptions().map_entry:
+            types[message.full_name]["map"] = True
     return {"message": root.full_name, "types": dict(sorted(types.items()))}
 
 

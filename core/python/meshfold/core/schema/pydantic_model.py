@@ -45,7 +45,7 @@ def _fields(model: type[BaseModel], path: str, seen: set[Any]) -> Iterator[str]:
     decorators = model.__pydantic_decorators__
     if decorators.model_serializers:
         return
-    own = {name for found in decorators.field_serializers.values() for name in found.info.fields}
+    own = {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
     for name, field in model.model_fields.items():
         if field.exclude:
             if field.is_required():

@@ -27,9 +27,9 @@ class DetectionNode(Closing, Generic[T, U]):
         self, graph: Kernel, source: Route[T], sink: Route[U], detect: Callable[[T], U | None]
     ) -> None:
         def look(event: Event[T]) -> None:
-            found = detect(event.value)
-            if found is not None:
-                graph.publish(sink, found, parents=[event], time=event.time)
+            detection = detect(event.value)
+            if detection is not None:
+                graph.publish(sink, detection, parents=[event], time=event.time)
 
         look.__qualname__ = f"detection {source.text} -> {sink.text}"
         self._edge = graph.observe(source, look)

@@ -103,13 +103,15 @@ class EmbeddedDeviceProfile:
             if seconds <= 0
             else "sample less often",
         )
-        backwards = sum(1 for one, two in pairwise(events) if two.time < one.time)
+        backwards = sum(1 for earlier, later in pairwise(events) if later.time < earlier.time)
         yield Finding(
             "device time", backwards == 0, f"{backwards} steps back", "0", "stamp by a monotonic clock"
         )
         producers = {(event.producer, event.incarnation) for event in events}
         holes = (
-            sum(1 for one, two in pairwise(events) if two.seq != one.seq + 1) if len(producers) == 1 else 0
+            sum(1 for earlier, later in pairwise(events) if later.seq != earlier.seq + 1)
+            if len(producers) == 1
+            else 0
         )
         yield Finding(
             "one producer",

@@ -118,17 +118,17 @@ class Joins:
 
         :raises WiringError: if no join with this name was planned
         """
-        found = self._records.get(name)
-        if found is None:
+        record = self._records.get(name)
+        if record is None:
             raise WiringError(
                 f"no join is named {name[:60]!r}", fix="plan it with graph.shapes.plan_join", item="join"
             )
-        return found
+        return record
 
     def runs(self, name: str) -> bool:
         """Return whether a join with this name is installed."""
-        found = self._records.get(name)
-        return found is not None and bool(found.operators)
+        record = self._records.get(name)
+        return record is not None and bool(record.operators)
 
     def remember(self, record: JoinRecord) -> None:
         """Store the record of a plan. It replaces an earlier record with the same name.
@@ -173,7 +173,8 @@ class JoinPlan:
         self._operators: list[Operator] = []
         moved = {"broadcast_mirror": {"right": right}, "repartition": {"left": left, "right": right}}
         self._inner = {
-            side: _internal(name, side, one.route) for side, one in moved.get(self.kind, {}).items()
+            side: _internal(name, side, moved_input.route)
+            for side, moved_input in moved.get(self.kind, {}).items()
         }
         routes = tuple(r.text for r in (left.route, right.route, *self.routes))
         self.record = JoinRecord(name, self.kind, self.reason, routes, partitions)

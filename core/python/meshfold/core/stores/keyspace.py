@@ -67,13 +67,13 @@ class Keyspace(Closing):
 
         :raises StoreUnavailable: if the store is closed or cannot be read
         """
-        found = self.entry(key)
-        return None if found is None else found.value
+        entry = self.entry(key)
+        return None if entry is None else entry.value
 
     def entry(self, key: Key) -> Entry | None:
         """Return the value of a key with its version, or None. Raises the same errors as `get`."""
-        found = self._base.read(self.full_key(key))
-        return None if found is None else Entry(_parts(key), found[1], found[0])
+        stored = self._base.read(self.full_key(key))
+        return None if stored is None else Entry(_parts(key), stored[1], stored[0])
 
     def put(self, key: Key, value: bytes) -> int:
         """Set a value and return its version. The value is on the disk when this returns.
@@ -143,14 +143,14 @@ class Keyspace(Closing):
         version, conflict = self._base.apply(rows)
         if conflict is None:
             return version
-        key, found = conflict
+        key, actual = conflict
         expected = next(row[2] for row in rows if row[0] == key and row[2] is not None)
         raise VersionConflict(
-            f"{key!r} has version {found}, not {expected}",
+            f"{key!r} has version {actual}, not {expected}",
             fix="read the key again and repeat the transaction",
             key=key,
             expected=expected,
-            found=found,
+            found=actual,
         )
 
 

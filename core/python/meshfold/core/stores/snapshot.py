@@ -89,5 +89,5 @@ class SnapshotStore(Generic[T]):
 
         Raises the same errors as `latest` and `Graph.publish`.
         """
-        found = self.latest()
-        return None if found is None else graph.publish(self._route, found.value)
+        newest = self.latest()
+        return None if newest is None else graph.publish(self._route, newest.value)

@@ -135,23 +135,23 @@ class Scheduler:
 
     def missing(self, write: GuardedWrite[Any], epoch: int) -> tuple[str, ...]:
         """Return the guards of a write that do not hold in an epoch."""
-        found: list[str] = []
+        unmet: list[str] = []
         if epoch < write.not_before_epoch:
-            found.append(f"not_before_epoch:{write.not_before_epoch}")
+            unmet.append(f"not_before_epoch:{write.not_before_epoch}")
         now = now_ns(self._graph)
         if write.not_before is not None and now < write.not_before:
-            found.append(f"not_before:{write.not_before}")
+            unmet.append(f"not_before:{write.not_before}")
         if write.watermark is not None:
             latest = self._graph.latest(write.watermark[0])
             if latest is None or latest.value < write.watermark[1]:
-                found.append(f"watermark:{write.watermark[1]}")
+                unmet.append(f"watermark:{write.watermark[1]}")
         if write.after_ack is not None and not self._newer(write.after_ack, write.after_baseline):
-            found.append(f"after_ack:{write.after_ack.text}")
+            unmet.append(f"after_ack:{write.after_ack.text}")
         if write.needs_credit and room_for(self._graph, write.target) == 0:
-            found.append("credit")
+            unmet.append("credit")
         if write.attempts and now < write.pause_ends:
-            found.append(f"backoff:{write.pause_ends}")
-        return tuple(found)
+            unmet.append(f"backoff:{write.pause_ends}")
+        return tuple(unmet)
 
     def run(self, epoch: int | None = None) -> SchedulerRun:
         """Run one epoch: publish the writes whose guards hold, and end those that are finished.

@@ -86,7 +86,7 @@ class KeptWrites:
         :raises SchemaMismatch: if a route has another schema now
         :raises StoreDamaged: if the stored data is not a guarded write
         """
-        found: list[GuardedWrite[Any]] = []
+        writes: list[GuardedWrite[Any]] = []
         for entry in self._store.scan("write"):
             try:
                 kept = msgspec.msgpack.decode(entry.value, type=Kept)
@@ -99,28 +99,28 @@ class KeptWrites:
                     path=str(self._store.path),
                     offset=0,
                 )
-            found.append(_unpacked(int(entry.key[-1]), kept, partial(_route, graph, routes)))
-        return found
+            writes.append(_unpacked(int(entry.key[-1]), kept, partial(_route, graph, routes)))
+        return writes
 
 
 def _route(graph: GraphBase, routes: Mapping[bytes, Route[Any]], address: str, schema: bytes) -> Route[Any]:
     tag = Address.parse(address).tag
-    found = routes.get(tag) or route_of(graph, tag)
-    if found is None:
+    known = routes.get(tag) or route_of(graph, tag)
+    if known is None:
         raise WiringError(
             f"a stored guarded write uses {address}, which is not a route of this graph",
             fix="pass the route to graph.writes.keep, or declare it first",
             item=address,
         )
-    if found.schema.id != schema:
+    if known.schema.id != schema:
         raise SchemaMismatch(
-            f"a guarded write of {found.text} was stored with another schema",
+            f"a guarded write of {known.text} was stored with another schema",
             fix="use the earlier schema until the write has been published",
-            route=found.text,
-            expected=found.schema.id,
+            route=known.text,
+            expected=known.schema.id,
             found=schema,
         )
-    return found
+    return known
 
 
 def _place(r: Route[Any] | None) -> tuple[str, bytes] | None:

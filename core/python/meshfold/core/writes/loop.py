@@ -127,8 +127,8 @@ class ControlLoop(Closing):
         return done
 
     def _run(self, epoch: int) -> LoopRun:
-        found = dict(zip(self.reads, frozen(self.graph, self.reads), strict=True))
-        events: dict[Route[Any], Event[Any]] = {r: e for r, e in found.items() if e is not None}
+        inputs = dict(zip(self.reads, frozen(self.graph, self.reads), strict=True))
+        events: dict[Route[Any], Event[Any]] = {r: e for r, e in inputs.items() if e is not None}
         if self.missing == "hold":
             self._held.update(events)
             events = dict(self._held)

@@ -142,9 +142,9 @@ def _plain(given: Any, item: str, depth: int = 0) -> Any:
         case os.PathLike():
             return os.fsdecode(given)
         case list() | tuple() if depth < _DEPTH_MAX:
-            return [_plain(one, item, depth + 1) for one in given]
+            return [_plain(element, item, depth + 1) for element in given]
         case Mapping() if depth < _DEPTH_MAX and all(isinstance(name, str) for name in given):
-            return {name: _plain(one, item, depth + 1) for name, one in given.items()}
+            return {name: _plain(element, item, depth + 1) for name, element in given.items()}
         case _ if depth < _DEPTH_MAX and is_dataclass(type(given)):
             return _plain({own.name: getattr(given, own.name) for own in fields(given)}, item, depth)
         case _ if plain_scalar(given) is not None:

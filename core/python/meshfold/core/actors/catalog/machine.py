@@ -92,11 +92,11 @@ class State(msgspec.Struct, forbid_unknown_fields=True):
         leaves = self.on or self.after or self.always
         require(not (self.final and leaves), "a final state has transitions", "remove them")
         timeouts = sorted(
-            self.after if isinstance(self.after, list) else [self.after], key=lambda one: one.seconds
+            self.after if isinstance(self.after, list) else [self.after], key=lambda timeout: timeout.seconds
         )
         return {
             "on": {event: listed(choice) for event, choice in self.on.items()},
-            "after": [(nanoseconds(one.seconds, "after"), checked(one)) for one in timeouts],
+            "after": [(nanoseconds(timeout.seconds, "after"), checked(timeout)) for timeout in timeouts],
             "always": listed(self.always),
             "entry": self.entry.compiled(),
             "exit": self.exit.compiled(),

@@ -66,8 +66,8 @@ def check_schema(port: str, word: str, schema: Schema[Any]) -> None:
     """
     declared = _shape(schema).get("type")
     taken = values_taken(word)
-    found = "stream" if schema.id == FRAMES.id else declared
-    if taken and isinstance(found, str) and _JSON_TYPES.get(found, found) not in taken:
+    actual = "stream" if schema.id == FRAMES.id else declared
+    if taken and isinstance(actual, str) and _JSON_TYPES.get(actual, actual) not in taken:
         raise SchemaMismatch(
             f"{port} has the type {word}, so it cannot have the type {schema.name}",
             fix="convert the values with the template compute, to_stream or from_stream",

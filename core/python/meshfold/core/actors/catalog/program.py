@@ -59,7 +59,10 @@ def formulas(*each: Formula | Expr, **options: Any) -> Program:
 
     :param options: further fields of `Program`
     """
-    made = [one if isinstance(one, Formula) else Formula(number, one) for number, one in enumerate(each)]
+    made = [
+        formula if isinstance(formula, Formula) else Formula(number, formula)
+        for number, formula in enumerate(each)
+    ]
     return Program("formulas", {"all": made, **options.pop("settings", {})}, **options)
 
 

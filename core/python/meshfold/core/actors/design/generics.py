@@ -68,8 +68,8 @@ class Generics:
 
     def known(self, port: str) -> Schema[Any] | None:
         """Return the schema of a port, if it is certain."""
-        found = self._ports[port]
-        return found.schema if isinstance(found, _Group) else found
+        generic = self._ports[port]
+        return generic.schema if isinstance(generic, _Group) else generic
 
     def fix(self, port: str, schema: Schema[Any]) -> None:
         """Give a port and its group a schema.
@@ -110,7 +110,7 @@ class Generics:
         :raises SchemaMismatch: if an actor infers a schema that its reader cannot have
         """
         chosen: dict[_Group, Schema[Any]] = {}
-        found: dict[str, Schema[Any]] = {}
+        by_port: dict[str, Schema[Any]] = {}
 
         def settled(port: str) -> Schema[Any] | None:
             return self.known(port) or chosen.get(self._group(port))
@@ -123,8 +123,8 @@ class Generics:
                 inferred = preferred if schema is None and group.takes(preferred) else None
             if inferred is not None:
                 _require(port, _Group([], group.variables, schema), inferred)
-            found[port] = schema or chosen.setdefault(group, inferred or group.default() or schema_of(Any))
-            return found[port]
+            by_port[port] = schema or chosen.setdefault(group, inferred or group.default() or schema_of(Any))
+            return by_port[port]
 
         for name, member in members:
             known = {own: settle(f"{name}.{own}", None) for own in member.inputs}
@@ -132,11 +132,11 @@ class Generics:
             inferred = member.actor.infer(known)
             for own in member.outputs:
                 settle(f"{name}.{own}", inferred.get(own))
-        return found
+        return by_port
 
     def _group(self, port: str) -> _Group:
-        found = self._ports[port]
-        return found if isinstance(found, _Group) else _Group([], {}, found)
+        generic = self._ports[port]
+        return generic if isinstance(generic, _Group) else _Group([], {}, generic)
 
 
 def _require(port: str, group: _Group, schema: Schema[Any]) -> None:

@@ -64,11 +64,11 @@ class Topology:
         full = self.aliases.get(port, port)
         name, _, own = full.rpartition(".")
         member = self.members.get(name)
-        found = None if member is None else member.inputs.get(own) or member.outputs.get(own)
-        if found is None:
+        declared = None if member is None else member.inputs.get(own) or member.outputs.get(own)
+        if declared is None:
             ports = (f"{name}.{own}" for name, member in self.members.items() for own in member.ports)
             raise unknown("port", port, [*ports, *self.aliases])
-        if kind is not None and not isinstance(found, kind):
+        if kind is not None and not isinstance(declared, kind):
             wanted = "an input" if kind is In else "an output"
             raise WiringError(f"{port} is not {wanted}", fix="connect outputs to inputs", item=port)
         return full

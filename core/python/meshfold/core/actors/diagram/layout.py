@@ -50,7 +50,7 @@ def arrange(heights: Mapping[str, int], lines: Sequence[tuple[str, int, str, int
     for items in members:
         free: int | None = None
         for item, height in sorted(
-            items, key=lambda one: (0, wanted(one[0])) if one[0] in before else (1, 0)
+            items, key=lambda item: (0, wanted(item[0])) if item[0] in before else (1, 0)
         ):
             at = wanted(item) if item in before else free or 0
             top[item] = at if free is None else max(at, free)

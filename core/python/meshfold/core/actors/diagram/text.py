@@ -34,4 +34,4 @@ def mermaid(picture: Picture) -> str:
 
 
 def _escape(label: str) -> str:
-    return re.sub(r"[^\w .,-]", lambda found: f"#{ord(found[0])};", label)
+    return re.sub(r"[^\w .,-]", lambda character: f"#{ord(character[0])};", label)

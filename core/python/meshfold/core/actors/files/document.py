@@ -42,10 +42,10 @@ def read_network(data: bytes | str, syntax: Syntax, name: str) -> NetworkSpec:
     :raises WiringError: with the line or path of what is not valid
     """
     document = parse(data, syntax, name)
-    found = document.pop("format", None)
-    if found != FORMAT:
+    declared_format = document.pop("format", None)
+    if declared_format != FORMAT:
         raise WiringError(
-            f"{name}: format is {'missing' if found is None else repr(found):.60}",
+            f"{name}: format is {'missing' if declared_format is None else repr(declared_format):.60}",
             fix=f'this version of Meshfold reads format = "{FORMAT}"',
             item="format",
         )

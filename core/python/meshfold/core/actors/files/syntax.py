@@ -110,12 +110,12 @@ def parse(data: bytes | str, syntax: Syntax, name: str) -> dict[str, Any]:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    table: dict[str, Any] = {}
     for key, value in pairs:
-        if key in found:
+        if key in table:
             raise ValueError(f"the key {key!r:.100} occurs twice")
-        found[key] = value
-    return found
+        table[key] = value
+    return table
 
 
 def _check(value: object, path: list[object]) -> None:

@@ -54,23 +54,23 @@ class Component:
 
     def adapters(self, settings: Settings) -> dict[str, Adapter]:
         """Return the outputs that need a further actor, by their old names. Raises the same error as `parameters`."""
-        found: dict[str, Adapter] = {}
+        by_component: dict[str, Adapter] = {}
         for old, new in _pairs(f"error:{DEAD_LETTERS}.error {self.fields}").items():
             output, _, name = new.partition(".")
-            found[old] = Adapter(output, "compute", {"expression": name})
+            by_component[old] = Adapter(output, "compute", {"expression": name})
         if self.template == "sequence" and (item := item_expression(settings)):
-            found["output"] = Adapter("out", "map_items", {"do": item})
-        return found
+            by_component["output"] = Adapter("out", "map_items", {"do": item})
+        return by_component
 
     def parameters(self, settings: Settings) -> dict[str, Any]:
         """Return the parameters of the template.
 
         :raises WiringError: if a setting has the wrong type, or no equivalent
         """
-        found = {new: settings.get(old) for old, new in _pairs(self.settings).items()}
+        translated = {new: settings.get(old) for old, new in _pairs(self.settings).items()}
         if self.template in TRANSLATIONS:
-            found |= TRANSLATIONS[self.template](settings)
-        return {**self.defaults, **{name: value for name, value in found.items() if value is not None}}
+            translated |= TRANSLATIONS[self.template](settings)
+        return {**self.defaults, **{name: value for name, value in translated.items() if value is not None}}
 
 
 def _pairs(text: str) -> dict[str, str]:

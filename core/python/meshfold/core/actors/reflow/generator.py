@@ -65,10 +65,10 @@ def _filled(pattern: Any, share: str) -> str:
             digits = [f"round({share} * 1e6) // {10**place} % 10" for place in reversed(range(7))]
             return _text(pattern, {"$i": "value", "$t": ", ".join([digits[0], "'.'", *digits[1:]])})
         case list():
-            return f"[{', '.join(_filled(one, share) for one in pattern)}]"
+            return f"[{', '.join(_filled(item, share) for item in pattern)}]"
         case dict():
             fields = (
-                f"{_text(name, {'$i': 'value'})}: {_filled(one, share)}" for name, one in pattern.items()
+                f"{_text(name, {'$i': 'value'})}: {_filled(item, share)}" for name, item in pattern.items()
             )
             return f"{{{', '.join(fields)}}}"
         case _:

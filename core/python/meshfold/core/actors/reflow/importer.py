@@ -226,7 +226,7 @@ class Importer:
         ]
         if is_input and component is not None and component.template in ("random", "now", "read_file"):
             candidates.append("trigger")
-        own = next((ports[one] for one in candidates if one in ports), None)
+        own = next((ports[candidate] for candidate in candidates if candidate in ports), None)
         if own is None:
             raise no_equivalent(f"the port {end}")
         if own != end.port:

@@ -66,19 +66,19 @@ def _guard(rule: Rule) -> str:
 
 def _state(name: str, state: _State) -> dict[str, Any]:
     timeouts = _listed(state.on.get("_timeout", []))
-    found = {
+    translated = {
         "on": {
-            event: [_step(one) for one in _listed(to)]
+            event: [_step(transition) for transition in _listed(to)]
             for event, to in state.on.items()
             if event != "_timeout"
         },
         "after": timeouts and {"seconds": timeouts[0].delay, **_step(timeouts[0])},
-        "always": [_step(one) for one in _listed(state.always)],
+        "always": [_step(transition) for transition in _listed(state.always)],
         "entry": state.entry and _action(name, state.entry),
         "exit": state.exit and _action(name, state.exit),
         "final": state.type == "final",
     }
-    return {key: value for key, value in found.items() if value}
+    return {key: value for key, value in translated.items() if value}
 
 
 def _listed(transitions: _Transitions) -> list[_Transition]:
@@ -92,13 +92,13 @@ def _step(transition: _Transition) -> dict[str, str]:
 
 
 def _action(state: str, action: _Action) -> dict[str, Any]:
-    found: dict[str, Any] = {"emit": [{"id": state, "data": action.emit}]} if action.emit else {}
+    translated: dict[str, Any] = {"emit": [{"id": state, "data": action.emit}]} if action.emit else {}
     for field, given in action.assign.items():
         if not isinstance(given, dict):
-            found.setdefault("set", {})[field] = given
+            translated.setdefault("set", {})[field] = given
         elif (change := convert(given, _Assignment, f"states.{state}")).op == "toggle":
-            found.setdefault("toggle", []).append(field)
+            translated.setdefault("toggle", []).append(field)
         else:
             value = -change.value if change.op == "decrement" else change.value
-            found.setdefault(choose("assignment", change.op, _ASSIGNMENTS), {})[field] = value
-    return found
+            translated.setdefault(choose("assignment", change.op, _ASSIGNMENTS), {})[field] = value
+    return translated

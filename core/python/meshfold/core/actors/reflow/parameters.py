@@ -127,14 +127,14 @@ def _http_listen(settings: Settings) -> Parameters:
 
 def _convert(settings: Settings) -> Parameters:
     do = choose("operation", settings.get("transform_type operation", str, "passthrough"), _CONVERSIONS)
-    found: Parameters = {"do": do}
+    converted: Parameters = {"do": do}
     if do in ("field", "set"):
-        found["path"] = settings.get("field_name field", str)
+        converted["path"] = settings.get("field_name field", str)
     if do == "set":
-        found["value"] = settings.get("field_value value")
+        converted["value"] = settings.get("field_value value")
     if do == "template":
-        found["template"] = settings.get("template", str, "${value}").replace("${value}", "{value}")
-    return found
+        converted["template"] = settings.get("template", str, "${value}").replace("${value}", "{value}")
+    return converted
 
 
 def _query_items(settings: Settings) -> Parameters:
@@ -176,7 +176,7 @@ def _steps(operation: Settings) -> list[Parameters]:
         return [{"map": field(operation, "aggregateField")}, {"aggregate": function}]
     if kind == "map":
         mapping = map(Settings, operation.get("mapping", list[dict[str, Any]], []))
-        pairs = (f"{one.get('targetField', str, '')!r}: {field(one, 'sourceField')}" for one in mapping)
+        pairs = (f"{entry.get('targetField', str, '')!r}: {field(entry, 'sourceField')}" for entry in mapping)
         return [{"map": f"{{{', '.join(pairs)}}}"}]
     raise no_equivalent(f"the operation {kind!r}")
 

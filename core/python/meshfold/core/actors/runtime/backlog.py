@@ -67,21 +67,21 @@ class Backlog:
                 self._inside.append(None)
             try:
                 direct = entered and self._open and slot not in self._waiting and self._last == math.inf
-                if (found := self.inputs.get(slot)) is None:
+                if (waiting_input := self.inputs.get(slot)) is None:
                     raise WiringError(
                         f"the input {slot[1]} is not here", fix="publish where its actor runs", item=slot[1]
                     )
                 try:
                     if direct:
-                        self._graph.try_publish(found[1], value)
+                        self._graph.try_publish(waiting_input[1], value)
                         return
                 except WouldBlock:
-                    self._host.reports.full(found[0], slot[1])
+                    self._host.reports.full(waiting_input[0], slot[1])
             finally:
                 if entered:
                     self._inside.pop()
-            data = found[1].encode_value(value)
-            if not self._wait(slot, found[1], len(data), direct):
+            data = waiting_input[1].encode_value(value)
+            if not self._wait(slot, waiting_input[1], len(data), direct):
                 self.add(slot, data)
                 return self.nudge()
 

@@ -155,10 +155,10 @@ class ProcessWorker(ThreadWorker):
 
     def start(self) -> None:
         began: list[Future[None]] = [Future() for _ in range(self._member.spec.workers)]
-        for one in began:
-            self._seat(self._begin, one)
-        for one in began:
-            one.result()
+        for process in began:
+            self._seat(self._begin, process)
+        for process in began:
+            process.result()
         atexit.register(self._leave)
 
     def _leave(self) -> None:

@@ -171,13 +171,13 @@ class Runtime:
 
     def _load(self, members: dict[str, Member]) -> set[str]:
         """Read the actors that an earlier process has stored. Return those that may have sent their results already."""
-        found: set[str] = set()
+        loaded: set[str] = set()
         for name, member in members.items():
             new = member.key not in self.begun and name not in self.actors
             if self.store is not None and new and (saved := self.store.actor(name, member)) is not None:
                 self._saved[member.key] = (name, saved)
-                found.add(name)
-        return found if self.store is not None and self.store.crashed else set()
+                loaded.add(name)
+        return loaded if self.store is not None and self.store.crashed else set()
 
     def stop(self, timeout: float) -> None:
         """Stop the network, and keep its states and events.
@@ -285,7 +285,8 @@ class Runtime:
         self.backlog.shut()
         new = [*coming]
         self._hand_over(
-            [one for one in leaving if one.name in coming and one.hands_over_to(*coming[one.name])], coming
+            [wire for wire in leaving if wire.name in coming and wire.hands_over_to(*coming[wire.name])],
+            coming,
         )
         self._start_early([name for name in coming if name not in self._early], coming)
         late = [name for name in coming if name not in self._early]
@@ -445,7 +446,9 @@ class Runtime:
         end = time.monotonic() + timeout
         if closing:
             if self._placement is not None:
-                self._placement.prepare([one for one in self._crossings(self._topology) if one.leaves])
+                self._placement.prepare(
+                    [crossing for crossing in self._crossings(self._topology) if crossing.leaves]
+                )
             self.backlog.seal()
             for actor in self.actors.values():
                 actor.rest()

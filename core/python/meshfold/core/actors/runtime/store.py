@@ -101,11 +101,11 @@ class Store:
 
         :raises StoreDamaged: if one cannot be read
         """
-        found: list[tuple[Slot, bytes, int]] = []
+        waiting: list[tuple[Slot, bytes, int]] = []
         for entry in self._keys.scan("backlog"):
             name, own, data = self._decode("an event", entry.value, tuple[str, str, bytes])
-            found.append(((members[name].key if name in members else None, own), data, int(entry.key[1])))
-        return found
+            waiting.append(((members[name].key if name in members else None, own), data, int(entry.key[1])))
+        return waiting
 
     def is_new(self, port: str, values: Sequence[bytes]) -> bool:
         """Note the initial events of an input. Return False if an earlier run had the same ones."""
@@ -195,9 +195,9 @@ class Store:
             if actor.step is not None and (number := actor.step.gauges()["unconfirmed"]):
                 self._marks[actor.step] = number
         for number, entry in self._backlog.changes().items():
-            found = None if entry is None else self._backlog.inputs.get(entry[0])
+            backlog = None if entry is None else self._backlog.inputs.get(entry[0])
             self._rows[key(("backlog", number))] = (
-                _encode(found[0], entry[0][1], entry[1]) if entry and found else None
+                _encode(backlog[0], entry[0][1], entry[1]) if entry and backlog else None
             )
         for spool in self._spools():
             self.take(spool)

@@ -117,10 +117,10 @@ class StreamPorts:
             self._graph.try_publish(left, stream.hex())
 
     def _hear(self, reader: str, event: Event[Any]) -> None:
-        found = self._writers.get(event.value)
-        if found is not None and reader in found[1]:
-            found[1].remove(reader)
-            found[0].unwanted |= not found[1]
+        writer = self._writers.get(event.value)
+        if writer is not None and reader in writer[1]:
+            writer[1].remove(reader)
+            writer[0].unwanted |= not writer[1]
 
 
 def _without_data(data: bytes) -> bytes:

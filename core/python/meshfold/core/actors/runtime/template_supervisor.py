@@ -58,7 +58,7 @@ class TemplateSupervisor:
                 "tick": {"queued": True},
                 "template": {"queue": CAPACITY_EVENTS, "latest": stages[0].config.get("wait") == "latest"},
             }
-            stages = [dataclasses.replace(one, config={**one.config, **more[one.kind]}) for one in stages]
+            stages = [dataclasses.replace(part, config={**part.config, **more[part.kind]}) for part in stages]
         stages.append(Stage("foreign", {"way": "spread"}, function=self._failed))
         stages.append(Stage("foreign", {"way": "filter"}, function=bool))
         return Native(stages, native.source, DEAD_LETTERS if isinstance(policies[-1], DeadLetter) else None)
