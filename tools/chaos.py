@@ -36,6 +36,7 @@ from chaos_mesh import ChaosMesh, ask_voters, until
 from chaos_workloads import WORKLOADS, Workload
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.security import Capability
 
 ALL_WORKLOADS: Final = WORKLOADS | {"durable": Durable}
@@ -274,7 +275,7 @@ async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]
             "grant": mesh.grant(
                 driver, "driver", Capability(Action.DEBUG_READ, f"read.logical.n{number}.>"), at=survivor
             ),
-            "rotation": ask_voters(driver, "key_rotate", route=">"),
+            "rotation": ask_voters(driver, KEY_ROTATE, RotateKey(">")),
             "login": log_in(),
         }
         await asyncio.gather(

@@ -20,6 +20,8 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Node
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.security import Capability
 from meshfold.security.caveat import Caveat, CaveatKind
 
@@ -139,11 +141,11 @@ class Durable(Workload):
         return {"relayed events": len(self._received[1])}
 
     async def _rotate(self, faults: Faults) -> None:
-        await ask_voters(self.driver, "key_rotate", route=">")
+        await ask_voters(self.driver, KEY_ROTATE, RotateKey(">"))
         await faults.lasts("key rotation")
 
     async def _revoke(self, faults: Faults) -> None:
-        await ask_voters(self.driver, "grant_revoke", id=self._owning.hash.hex())
+        await ask_voters(self.driver, GRANT_REVOKE, RevokeGrant(self._owning.hash.hex()))
         await faults.lasts("revocation", "source")
         self._owning = await self.mesh.grant(self.driver, "source", Capability(Action.OWN, NUMBERS.address))
 
@@ -156,7 +158,7 @@ class Durable(Workload):
         figures = {"driver": await self._compare(self.driver, acknowledged, self._received)}
         await self.mesh.enrol("auditor")
         await self.mesh.grant(self.driver, "auditor", REPLAY)
-        await ask_voters(self.driver, "grant_revoke", id=self._owning.hash.hex())
+        await ask_voters(self.driver, GRANT_REVOKE, RevokeGrant(self._owning.hash.hex()))
         self.mesh.kill("source")
         async with self.mesh.node("auditor") as auditor:
             figures["auditor"] = await self._compare(auditor, acknowledged, _read(auditor))

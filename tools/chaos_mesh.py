@@ -23,6 +23,8 @@ from meshfold.mesh.member.enrolment.init_mesh import init_mesh
 from meshfold.mesh.member.enrolment.invites import Invites
 from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.mesh.member.enrolment.local_enrolment import operator_of
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.ops.cli import main
@@ -62,9 +64,9 @@ async def _retry(attempt: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(1.0)
 
 
-async def ask_voters(driver: Node, command: str, **args: str) -> None:
+async def ask_voters(driver: Node, call: Call[RequestT, AnswerT], request: RequestT) -> None:
     """Send a command to the voters until they have done it."""
-    await _retry(lambda: driver.session.voter_client.ask(command, args, 10.0))
+    await _retry(lambda: driver.query(call, request))
 
 
 def _end_with_parent() -> None:
@@ -204,8 +206,7 @@ class ChaosMesh:
 
         async def attempt() -> None:
             async with Node(operator, context, quiet=True) as node:
-                parts = node.session.runtime, node.session.requester, node.session.voter_client
-                await change(VoterAdmin(*parts, self._root, wait_s=WAIT_S))
+                await change(node.admin.voters(self._root, wait_s=WAIT_S))
 
         await _retry(attempt)
 
@@ -216,9 +217,9 @@ class ChaosMesh:
             (capability,),
             not_before_ms=AT_ONCE,
             not_after_ms=int(time.time() + 86_400) * 1000,
-            policy_epoch=driver.session.runtime.policy_epoch,
+            policy_epoch=driver.admin.policy.policy_epoch,
         )
-        await ask_voters(driver, "grant_issue", grant=grant.raw.hex())
+        await ask_voters(driver, GRANT_ISSUE, IssueGrant(grant.raw))
         return grant
 
     def terms(self) -> list[tuple[int, float, str]]:

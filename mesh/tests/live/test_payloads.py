@@ -29,6 +29,7 @@ from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
 from meshfold.mesh.live.payloads.messages import ChunkQuery
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.keys import KEY_SHRED, ShredKey
 from meshfold.mesh.store.messages import chunk_id
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
 from storing import restart_server
@@ -310,7 +311,7 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
                 await outsider.session.durable.payloads.fetch(event, query, WAIT_S)
-        await operator.query("key_shred", node="hub", route=r.address, epoch=1, timeout=WAIT_S)
+        await operator.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
             await hub.session.durable.payloads.fetch(event, query, WAIT_S)
         await operator.query("durable_purge", node="hub", route=r.address, timeout=WAIT_S)

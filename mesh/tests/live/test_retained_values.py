@@ -15,6 +15,7 @@ from meshfold.mesh.live.retained_client import Retained, RetainedClient
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.flow_totals import refetched_text, totals_of
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import until
 
@@ -204,7 +205,7 @@ async def grant(mesh: LocalMesh, hub: Node, name: str, action: Action, *caveats:
         policy_epoch=0,
     )
     async with mesh.node("operator") as operator:
-        await operator.query("grant_issue", node="hub", grant=made.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(made.raw), node="hub")
 
 
 async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_asked_again(

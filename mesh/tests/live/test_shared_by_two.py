@@ -9,6 +9,7 @@ from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability
 from waiting import POLL_S, until
 
@@ -30,7 +31,7 @@ async def let_share(mesh: LocalMesh, operator: Node, name: str) -> None:
         policy_epoch=0,
         depth_left=0,
     )
-    await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+    await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
 
 
 async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh) -> None:

@@ -18,6 +18,7 @@ from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.graph_queries import GrantedSight
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.ops.cli import app as cli
 from meshfold.security import Grant, StartRecord, read_audit
 from sealed_routes import signed
@@ -155,7 +156,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
             pass
         assert third.name == "third"
         parent = signed(mesh, "third", "read.logical.edge.>", reading | Action.DELEGATE, depth_left=1)
-        await operator.query("grant_issue", node="hub", grant=parent.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(parent.raw), node="hub")
         holder = mesh.state_dir / "nodes" / "third"
         (holder / "parent.grant").write_bytes(parent.raw)
         outsider = mesh.state_dir / "nodes" / "outsider"
@@ -172,7 +173,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
             edge.graph.publish(FLOW, 5)
             await until(lambda: reader.graph.latest(FLOW) is not None)
             # Revoking the link above takes everything below with it.
-            await operator.query("grant_revoke", node="hub", id=parent.hash.hex())
+            await operator.query(GRANT_REVOKE, RevokeGrant(parent.hash.hex()), node="hub")
             assert not hub.session.runtime.book.decide(made.tag, Action.META_READ, FLOW.addr).allowed
             await until(lambda: not reader.session.runtime.grants)
         explained = await operator.query(

@@ -19,6 +19,9 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.base.files import FileWriter
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.security import NodeKeys
 from sealed_routes import VAULT, signed
 from voting import NAMES, WAIT_S, Voters
@@ -53,16 +56,13 @@ async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> Non
     ask = operator.session.voter_client.ask
     await edge.share(VAULT).ready(WAIT_S)
     await hub.read(VAULT).ready(WAIT_S)
-    for command, args in (
-        ("key_rotate", {"route": ">"}),
-        ("key_shred", {"route": VAULT.address, "epoch": 1}),
-    ):
-        answer = await ask(command, args, WAIT_S)
-    assert set(answer["confirmed"]) >= {"hub", "edge"} and not answer["unconfirmed"]
+    await ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
+    shredding = (await ask(KEY_SHRED, ShredKey(VAULT.address, epoch=1), WAIT_S)).change
+    assert set(shredding.confirmed) >= {"hub", "edge"} and not shredding.unconfirmed
     grant = signed(mesh, "outsider", LEVEL.address, Action.META_READ)
-    await ask("grant_issue", {"grant": grant.raw.hex()}, WAIT_S)
-    await ask("grant_revoke", {"id": grant.hash.hex()}, WAIT_S)
-    await ask("member_retire", {"node": "outsider"}, WAIT_S)
+    await ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
+    await ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), WAIT_S)
+    await ask(MEMBER_RETIRE, WhichMember("outsider"), WAIT_S)
     await until(lambda: edge.session.runtime.policy_epoch == hub.session.runtime.policy_epoch)
 
 

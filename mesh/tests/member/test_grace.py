@@ -13,6 +13,8 @@ from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
+from meshfold.mesh.protocol.credentials import KEYS_OF, KeysOf
+from meshfold.mesh.protocol.voters import VOTER_GRACE, SetGrace
 from meshfold.mesh.transport.login import jwt_expiry_s
 from separate_folders import founded
 from waiting import WAIT_S, until
@@ -98,8 +100,8 @@ async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> Non
         end_s = time.time() + 30 * 86_400 + 3600
         edge = machines.nodes["edge"].session.runtime
         with pytest.raises(ConfigError):
-            await operator.session.voter_client.ask("voter_grace", {"seconds": 31 * 86_400}, WAIT_S)
-        await operator.session.voter_client.ask("voter_grace", {"seconds": 30 * 86_400}, WAIT_S)
+            await operator.session.voter_client.ask(VOTER_GRACE, SetGrace(31 * 86_400), WAIT_S)
+        await operator.session.voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
         await until(lambda: (jwt_expiry_s((tmp_path / "edge" / "login.jwt").read_text()) or 0) > end_s)
         assert max(grant.not_after_ms for grant in edge.grants.values()) > end_s * 1000
 
@@ -133,9 +135,7 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
         # A revoked node gets nothing this way.
         await control.policy_store.revoke(runtime.grants, None)
         with pytest.raises(GrantDenied):
-            await hub.session.responder.answer_self(
-                "keys_of", {"identity": runtime.identity.raw.hex(), "wrap": ""}
-            )
+            await hub.session.responder.answer_self(KEYS_OF, KeysOf(runtime.identity.raw, wrap=b""))
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ async def test_credentials_that_met_a_full_disk_are_saved_later(
             full.setattr(
                 type(edge.runtime.store), "save", Mock(side_effect=OSError("No space left on device"))
             )
-            await operator.session.voter_client.ask("voter_grace", {"seconds": 30 * 86_400}, WAIT_S)
+            await operator.session.voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
             await until(lambda: "cannot be saved" in str(edge.runtime.problems.lines()))
         edge.credentials.refresh_soon()
         await until(lambda: "cannot be saved" not in str(edge.runtime.problems.lines()))

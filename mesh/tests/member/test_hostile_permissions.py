@@ -16,6 +16,7 @@ from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.jwt import mint_user
@@ -34,7 +35,7 @@ async def holding(mesh: LocalMesh, action: Action) -> AsyncIterator[tuple[Node, 
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", SECRET.address, action)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as holder:
             yield hub, edge, holder
 
@@ -140,7 +141,7 @@ async def test_a_revoked_login_shrinks_at_once(mesh: LocalMesh) -> None:
         await holder.read(SECRET).ready(WAIT_S)
         (grant,) = holder.session.runtime.grants.values()
         async with mesh.node("operator") as operator:
-            await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         await until(lambda: not holder.session.runtime.grants)
         subject = holder.session.runtime.subjects.route_any_site("d", SECRET.addr)
         with pytest.raises(GrantDenied):

@@ -12,6 +12,7 @@ from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
 from meshfold.mesh.member.member_list import Changes, Entry, MemberList
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.member_subscriber import MemberSubscriber
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from waiting import until
 
 WAIT_S = 30.0
@@ -88,9 +89,9 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
         async with mesh.node("panel") as panel:
             identity = panel.session.runtime.identity
         query = {"list": "", "version": 0, "wait": True}
-        answer = asyncio.ensure_future(hub.session.responder._handler("alive")(identity, query))
+        answer = asyncio.ensure_future(hub.session.responder._find("alive").handler(identity, query))
         await until(waits.is_set)
-        await operator.session.voter_client.ask("member_retire", {"node": "panel"}, WAIT_S)
+        await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("panel"), WAIT_S)
         await until(lambda: hub.session.runtime.is_retired(identity))
         changes.set()
         with pytest.raises((GrantDenied, GrantRevoked)):

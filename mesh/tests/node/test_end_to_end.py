@@ -14,6 +14,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, SchemaMismatch, Wirin
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.security import Capability, Grant
 from waiting import until
 
@@ -205,7 +206,7 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
             with pytest.raises(GrantDenied):
                 outsider.read(TEMPERATURE)
         grant = signed(mesh, "outsider", TEMPERATURE.address, reading)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as outsider:
             await outsider.read(TEMPERATURE).ready(WAIT_S)
             taken = asyncio.ensure_future(take(outsider, TEMPERATURE, 1))
@@ -217,12 +218,12 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
             # A second grant reaches it while it runs, and with it a wider login at the broker.
             await until(lambda: hub.session.runtime.directory.alive(outsider.session.runtime.identity.tag))
             second = signed(mesh, "outsider", SAMPLES.address, reading)
-            await operator.query("grant_issue", node="hub", grant=second.raw.hex())
+            await operator.query(GRANT_ISSUE, IssueGrant(second.raw), node="hub")
             await until(lambda: outsider.session.runtime.transport.counters()["renewals"] == 2)
             await edge.share(SAMPLES).ready(WAIT_S)
             await outsider.read(SAMPLES).ready(WAIT_S)
             # Revoked while it runs: refused by itself and by everyone else, and the broker's login shrinks.
-            await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
             await until(lambda: outsider.session.runtime.transport.counters()["renewals"] == 3)
             assert not hub.session.runtime.book.decide(grant.tag, Action.META_READ, TEMPERATURE.addr).allowed
             with pytest.raises(GrantDenied):
@@ -230,7 +231,7 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
                     outsider.session.runtime.subjects.route_any_site("d", TEMPERATURE.addr),
                     lambda message: None,
                 )
-        await operator.query("grant_revoke", node="hub", id=second.hash.hex())
+        await operator.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")
         with pytest.raises(GrantDenied, match="no valid grant"):
             async with mesh.node("outsider"):
                 pass

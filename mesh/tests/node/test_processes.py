@@ -24,6 +24,7 @@ from meshfold.mesh.member.enrolment.invites import Invites
 from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
+from meshfold.mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold.security import Identity
 
 WAIT_S = 30.0
@@ -202,17 +203,17 @@ async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_que
 ) -> None:
     monkeypatch.setattr(credentials, "KEYS_ASK_S", 0.05)
     async with mesh.node("hub") as hub:
-        answer = hub.session.responder._handlers["keys"]
+        answer = hub.session.responder._served[KEYS.name].handler
         asked = 0
 
-        async def slowly(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        async def slowly(sender: Identity, request: FetchKeys) -> Any:
             nonlocal asked
             asked += 1
             # The work of a busy voter: longer than the first questions wait.
             await asyncio.sleep(10 * credentials.KEYS_ASK_S)
-            return await answer(sender, args)
+            return await answer(sender, request)
 
-        hub.session.responder.answers("keys", slowly)
+        hub.session.responder.serve(KEYS, slowly)
         async with mesh.node("edge") as edge:
             assert edge.session.heartbeats.running
         assert 1 < asked < 10

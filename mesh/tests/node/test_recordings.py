@@ -12,6 +12,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
 from sealed_routes import READING, delivered, signed
@@ -57,9 +58,9 @@ async def test_a_recording_opens_for_the_range_of_epochs_of_a_grant(mesh: LocalM
             pass
         for word in ("one", "two", "three"):
             grant = signed(mesh, "outsider", WORDS.address)
-            await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
-            answer = await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
-            await until(lambda e=answer["policy_epoch"]: edge.session.runtime.policy_epoch == e)
+            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+            answer = await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+            await until(lambda e=answer.change.policy_epoch: edge.session.runtime.policy_epoch == e)
             await say(edge, hub, word)
         await until(lambda: recording.frames >= 4)
         await recording.close()
@@ -67,7 +68,7 @@ async def test_a_recording_opens_for_the_range_of_epochs_of_a_grant(mesh: LocalM
         with pytest.raises(GrantDenied, match="REPLAY_READ"):
             hub.replay(WORDS, path)
         grant = for_the_past(mesh, "outsider", 1, 2)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as auditor:
             await until(lambda: bool(auditor.session.runtime.keyring.held_of_the_past()))
             found = auditor.replay(WORDS, path)
@@ -77,7 +78,7 @@ async def test_a_recording_opens_for_the_range_of_epochs_of_a_grant(mesh: LocalM
             again = auditor.replay(WORDS, path)
             assert [event.value for event in again] == [event.value for event in found]
             # Taken back, the keys go with the grant.
-            await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
             await until(lambda: not auditor.session.runtime.keyring.held_of_the_past())
             with pytest.raises(GrantRevoked):
                 auditor.replay(WORDS, path)

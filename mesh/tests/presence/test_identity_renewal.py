@@ -18,6 +18,8 @@ from meshfold.mesh.member.enrolment.grant_files import read_identity
 from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.mesh.rpc.sealed_messages import Introduced
 from meshfold.mesh.transport.login import jwt_expiry_s
 from meshfold.mesh.voter.credential_renewal import Renewed
@@ -53,15 +55,15 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
         held = hub.session.runtime.book.grants_of(hub.session.runtime.identity.tag)
         # It ends in an hour, which is within the time in which standing grants are renewed.
         lent = signed(mesh, "hub", SECRET.address)
-        await operator.query("grant_issue", node="hub", grant=lent.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(lent.raw), node="hub")
         answer = await hub.session.credentials._ask_keys(WAIT_S)
-        assert {bytes.fromhex(raw) for raw in answer["grants"]} == {one.raw for one in (*held, lent)}
+        assert set(answer.grants) == {one.raw for one in (*held, lent)}
         # And it is revoked alone.
         again = signed(mesh, "hub", SECRET.address)
-        await operator.query("grant_issue", node="hub", grant=again.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(again.raw), node="hub")
         with contextlib.suppress(TransportTimeout):
             # The voter logs in anew for it, and its answer may be lost.
-            await operator.query("grant_revoke", node="hub", id=lent.hash.hex())
+            await operator.query(GRANT_REVOKE, RevokeGrant(lent.hash.hex()), node="hub")
         await until(lambda: lent.hash in hub.session.runtime.book.policy.revoked)
         assert again in hub.session.runtime.book.grants_of(hub.session.runtime.identity.tag)
 
@@ -73,7 +75,7 @@ async def test_a_voters_own_grant_is_given_again_before_it_ends(
     async with mesh.node("hub") as hub:
         (known,) = hub._enrolment.grants
         answer = await hub.session.credentials._ask_keys(WAIT_S)
-        ends = [Grant.parse(bytes.fromhex(raw)).not_after_ms for raw in answer["grants"]]
+        ends = [Grant.parse(raw).not_after_ms for raw in answer.grants]
         assert max(ends) > known.not_after_ms + 24 * HOUR_MS
 
 
@@ -145,7 +147,7 @@ async def test_what_was_revoked_is_not_given_again_when_its_revocation_is_forgot
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         ended = await let_grants_end(mesh, hub, folder)
-        await operator.query("grant_revoke", node="hub", id=ended)
+        await operator.query(GRANT_REVOKE, RevokeGrant(ended), node="hub")
         assert hub.session.voter.control is not None
         assert await hub.session.voter.control.policy_store.prune(time.time_ns() // 1_000_000)
         assert not hub.session.voter.control.policy_store.record.revoked
@@ -221,6 +223,6 @@ async def test_a_retired_nodes_identity_is_not_renewed(mesh: LocalMesh, tmp_path
         assert control.renewal.renew(old, [], 0, login=False).identity != b""
         await until(lambda: f"member/{old.tag.hex()}" in control.log.state.values)
         await operator.session.requester.ask(
-            hub.session.runtime.identity, "member_retire", {"node": "guest"}, WAIT_S
+            hub.session.runtime.identity, MEMBER_RETIRE, WhichMember("guest"), WAIT_S
         )
         assert control.renewal.renew(old, [], 0, login=False) == Renewed()

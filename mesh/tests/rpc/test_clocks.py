@@ -12,6 +12,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.base.clock_offset import ahead_ms, offset_text
 from meshfold.mesh.base.clocks import LEAD_MS_MAX, HybridClock
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.ops.cli.mesh_checks import MeshState, clock_check
 from meshfold.security import CLOCK_MS_MAX
@@ -262,8 +263,8 @@ async def test_a_voter_whose_clock_nobody_shares_forgets_no_revocation(
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", FLOW.address, READING)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
-        await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         watch = hub.session.clock_check
         await watch.compare()
         assert watch.confirmed

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, WiringError
 from meshfold.core.ports import Change
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
+from meshfold.mesh.protocol.control_log import LOG_USAGE, OwnerUsage, WatchLog
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc import control_log
-from meshfold.mesh.rpc.voter_client import Prove
 from meshfold.mesh.voter import log_handlers
 from meshfold.ops.cli import app as cli
 
@@ -65,13 +65,11 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
         ask = voters.ask
         lost = [2]
 
-        async def lossy(
-            command: str, args: dict[str, Any], timeout_s: float, prove: Prove | None = None
-        ) -> dict[str, Any]:
-            answer = await ask(command, args, timeout_s, prove)
+        async def lossy(call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+            answer = await ask(call, request)
             if lost[0] > 0:
                 lost[0] -= 1
-                raise TransportTimeout("lost on the way back", timeout_s=timeout_s)
+                raise TransportTimeout("lost on the way back", timeout_s=call.timeout_s)
             return answer
 
         monkeypatch.setattr(voters, "ask", lossy)
@@ -113,11 +111,11 @@ async def test_a_watch_that_is_held_ends_with_its_log(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         control = hub.session.voter.control
         assert control is not None
-        asked = {"prefix": "app/hub/", "after": 2**40}
+        asked = WatchLog("app/hub/", after=2**40)
         held = asyncio.ensure_future(control.log_handlers.watch(hub.session.runtime.identity, asked))
         await asyncio.sleep(0)
         control.log.state.end()
-        assert (await held)["changes"] == []
+        assert (await held).changes == []
 
 
 async def test_snapshots_and_watches_come_in_pages(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,12 +178,10 @@ async def test_one_node_cannot_take_the_room_of_others_and_an_administrator_make
         await hub.control_log.put("app/hub/a", bytes(900))
         with pytest.raises(GrantDenied):
             await edge.control_log.delete("app/hub/a")
-        found = await operator.session.voter_client.ask("log_usage", {}, WAIT_S)
-        assert found["owners"] == [
-            {"owner": name, "bytes": 910 - (name == "hub"), "keys": 1} for name in ("edge", "hub")
-        ]
+        found = await operator.session.voter_client.ask(LOG_USAGE, NOTHING, WAIT_S)
+        assert found.owners == [OwnerUsage(name, 910 - (name == "hub"), keys=1) for name in ("edge", "hub")]
         with pytest.raises(GrantDenied, match="KEY_ADMIN"):
-            await edge.session.voter_client.ask_once("log_usage", {}, WAIT_S)
+            await edge.session.voter_client.ask_once(LOG_USAGE, NOTHING, WAIT_S)
         await operator.control_log.delete("app/edge/a")
         with pytest.raises(GrantDenied):
             await operator.control_log.put("app/edge/a", b"")

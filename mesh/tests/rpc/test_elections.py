@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 from meshfold.consensus import Fence, Lease, Token, election_address
@@ -18,6 +19,8 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.elections import ELECTION_KEEP, GROUP_STEP_DOWN, HeldLease, StepDown
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability
 
 WAIT_S = 60.0
@@ -229,7 +232,7 @@ async def test_a_block_is_cancelled_when_its_lease_is_taken(mesh: LocalMesh) -> 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         with pytest.raises(NotLeader, match="line-7"):
             async with asyncio.timeout(WAIT_S), edge.election("line-7").lead():
-                await operator.query("group_step_down", node="hub", group="line-7")
+                await operator.query(GROUP_STEP_DOWN, StepDown("line-7"), node="hub")
                 await asyncio.Event().wait()
         # Taken back in full: this task is not being cancelled any more.
         await asyncio.sleep(0)
@@ -263,12 +266,13 @@ async def test_without_a_grant_nobody_campaigns_or_steps_others_down(mesh: Local
             async with outsider.election("line-7").lead():
                 pytest.fail("ran")
         with pytest.raises(GrantDenied, match="KEY_ADMIN"):
-            await edge.query("group_step_down", node="hub", group="line-7")
+            await edge.query(GROUP_STEP_DOWN, StepDown("line-7"), node="hub")
         # Another node's token renews nothing.
         token = await led_once(edge)
-        for number in (token.number, 0, -1, "x"):
+        numbers: tuple[Any, ...] = (token.number, 0, -1, "x")
+        for number in numbers:
             with pytest.raises(MeshfoldError):
-                await edge.query("election_keep", node="hub", name="line-7", token=number)
+                await edge.query(ELECTION_KEEP, HeldLease("line-7", token=number), node="hub")
 
 
 async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: LocalMesh) -> None:
@@ -290,7 +294,7 @@ async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: Local
                 not_after_ms=now_ms + 3_600_000,
                 policy_epoch=0,
             )
-            await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as outsider:
             for name in ("line-7", "raft", long):
                 election = outsider.election(name)

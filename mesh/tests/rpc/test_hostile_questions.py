@@ -11,6 +11,8 @@ from meshfold.core.errors import GrantRevoked, WiringError
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.discovery import CLOCK
 from meshfold.mesh.protocol.records import Query, encode
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.sealed_messages import seal_message
@@ -71,7 +73,7 @@ async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(me
         await other.connect()
         try:
             runtime.transport = other
-            assert await leaver.session.requester.ask(identity, "clock", {}, WAIT_S)
+            assert await leaver.session.requester.ask(identity, CLOCK, NOTHING, WAIT_S)
             done = await command(mesh, "node", "retire", "leaver")
             assert done.code == 0, done.error
             for question in ("clock", "challenge", "status", "contacts"):

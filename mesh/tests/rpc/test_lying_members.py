@@ -14,6 +14,8 @@ from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment.member_folder import MemberFolder
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.grants import GRANT_LIST, GrantRevocation
 from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import Identity
 from msgspec import structs
@@ -37,7 +39,7 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
         done = await command(mesh, "grant", "issue", "gate", SECRET.text, *READING, "--json")
         assert done.code == 0, done.error
         listed = (await command(mesh, "grant", "ls", "--json")).document["grants"]
-        assert [row["subject"] for row in listed if row["id"] == done.document["id"]] == ["gate"]
+        assert [row.subject for row in listed if row["id"] == done.document["id"]] == ["gate"]
         assert bytes.fromhex(done.document["id"]) not in {
             one.hash for one in hub.session.runtime.book.grants_of(intruder.session.runtime.identity.tag)
         }
@@ -67,11 +69,12 @@ async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: Loc
     async with mesh.node("hub") as hub:
         issued = await command(mesh, "grant", "issue", "hub", SECRET.text, *READING, "--json")
         assert hub.session.voter.control is not None
-        old = hub.session.voter.control.policy_store.record.encode().hex()
-        Liar(hub).answers("grant_revoke", {"id": issued.document["id"], "policy_epoch": 99, "policy": old})
+        old = hub.session.voter.control.policy_store.record.encode()
+        claimed = GrantRevocation(issued.document["id"], 99)
+        Liar(hub).answers("grant_revoke", {"change": claimed, "policy": old})
         done = await command(mesh, "grant", "revoke", issued.document["id"])
         assert done.code == 1 and "does not contain the change" in done.error
-        Liar(hub).answers("grant_revoke", {"id": issued.document["id"], "policy_epoch": 99})
+        Liar(hub).answers("grant_revoke", {"change": claimed, "policy": b""})
         done = await command(mesh, "grant", "revoke", issued.document["id"])
         assert done.code != 0 and "revoked;" not in done.out
 
@@ -160,9 +163,9 @@ async def test_a_heartbeat_with_impossible_claims_is_refused_and_counted(
 
 async def test_grants_are_listed_to_their_holder_and_to_administrators(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        mine = (await edge.query("grants", node="hub"))["grants"]
-        assert {row["subject"] for row in mine} == {"edge"}
-        everyone = {row["subject"] for row in (await operator.query("grants", node="hub"))["grants"]}
+        mine = (await edge.query(GRANT_LIST, NOTHING, node="hub")).grants
+        assert {row.subject for row in mine} == {"edge"}
+        everyone = {row.subject for row in (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants}
         assert everyone >= {"edge", "hub", "operator"}
         with pytest.raises(GrantDenied, match="see what hub may do"):
             await edge.query("explain", node="hub", who="hub", route=SECRET.text, action="OWN")

@@ -28,6 +28,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.mesh.protocol.records import Write
 from meshfold.mesh.rpc.write_client import OWNER_SHARE
 from meshfold.mesh.rpc.write_server import WriteServer
@@ -318,7 +319,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
                 policy_epoch=0,
                 depth_left=0,
             )
-            await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
             owners.append(await stack.enter_async_context(mesh.node(name)))
         for owner in owners:
             await owner.share(shared).ready(WAIT_S)

@@ -13,6 +13,7 @@ from linking import RULES, arrivals, end, folder_of, pair, site
 from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.lineage import unknown_event
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.sites import link as link_module
@@ -79,7 +80,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
             got = collect(spy)
             bridge = spy.read(COUNTS, site="oslo")
             await eventually(lambda: got)
-            await operator.query("grant_revoke", node="hub", id=granted.hash.hex(), timeout=WAIT_S)
+            await operator.query(GRANT_REVOKE, RevokeGrant(granted.hash.hex()), node="hub", timeout=WAIT_S)
             await eventually(lambda: bridge.state != "ready")
             await store(edge, shared, [2])
             await eventually(lambda: len(events) == 2)
@@ -87,7 +88,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
 
         runtime = receiving.session.runtime
         (owning,) = (one for one in runtime.grants.values() if one.capabilities[0].actions is Action.OWN)
-        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         await eventually(
             lambda: not runtime.book.decide(runtime.identity.tag, Action.OWN, MIRROR.addr).allowed
         )

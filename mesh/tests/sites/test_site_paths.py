@@ -33,6 +33,7 @@ from meshfold.mesh import sites
 from meshfold.mesh.member.enrolment.link_grants import carries, is_link_grant
 from meshfold.mesh.member.enrolment.local_enrolment import GRANT_MS
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
@@ -201,7 +202,7 @@ async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
                 filter(is_link_grant, book.grants_of(tag)), key=lambda one: one.not_after_ms
             )
             assert renewed.not_after_ms - first.not_after_ms > GRANT_MS // 2
-            await operator.query("grant_revoke", node="hub", id=first.hash.hex(), timeout=WAIT_S)
+            await operator.query(GRANT_REVOKE, RevokeGrant(first.hash.hex()), node="hub", timeout=WAIT_S)
             await eventually(lambda: not carries(book.grants_of(tag), COUNTS.address))
         async with oslo.node("link-bergen") as link:
             assert not carries(link.session.runtime.book.grants_of(tag), COUNTS.address)

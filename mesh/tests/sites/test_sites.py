@@ -39,6 +39,8 @@ from meshfold.mesh import Node, sites
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.protocol.vouchers import OpenVoucher, Vouch
 from meshfold.mesh.sites import LinkFolder, Rules
@@ -121,7 +123,7 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         await store(edge, edge.share(BLOBS, contract="at_least_once"), blobs)
         await store(edge, latest, [1, 2], key="a")
         await store(edge, latest, [3], key="b")
-        await operator.query("key_rotate", node="hub", route=BLOBS.address, timeout=WAIT_S)
+        await operator.query(KEY_ROTATE, RotateKey(BLOBS.address), node="hub", timeout=WAIT_S)
         runtime = edge.session.runtime
         await eventually(
             lambda: any(runtime.keyring.epochs.vector(BLOBS.addr.tokens, runtime.clock.now_ms()))
@@ -213,7 +215,7 @@ async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Pa
         runtime = link.session.runtime
         (held,) = (one for one in runtime.grants.values() if one.capabilities[0].pattern == COUNTS.address)
         async with oslo.node("operator") as operator:
-            await operator.query("grant_revoke", node="hub", id=held.hash.hex(), timeout=WAIT_S)
+            await operator.query(GRANT_REVOKE, RevokeGrant(held.hash.hex()), node="hub", timeout=WAIT_S)
         await eventually(lambda: not carries(runtime.book.grants_of(runtime.identity.tag), COUNTS.address))
         await eventually(
             lambda: any(runtime.keyring.epochs.vector(COUNTS.addr.tokens, runtime.clock.now_ms()))

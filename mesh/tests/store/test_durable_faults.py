@@ -23,6 +23,8 @@ from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold.mesh.store import Retention, entry_reader, outgoing, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.transport.broker import server as embedded
@@ -240,7 +242,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
             for number in (1, 2, 3):
                 await store(spare, shared, [number])
             await confirmed(shared)
-        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         assert values(await read_all(mesh)) == [1, 2, 3]
 
 
@@ -283,7 +285,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             runtime = spare.session.runtime
             assert batch is not None
             entry = pack(log.seal(COUNTS, batch, runtime.clock.stamp(), Envelope()))
-        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)
         subject = runtime.subjects.route("s", COUNTS.addr)
@@ -309,7 +311,7 @@ async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it
         shared = edge.share(COUNTS, contract="at_least_once")
         runtime = edge.session.runtime
         await store(edge, shared, [1])
-        await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+        await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
         await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
         await store(edge, shared, [2])
         async with mesh.node("reader") as reader:
@@ -329,7 +331,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
         await store(edge, shared, [1])
         epoch = runtime.keyring.epochs.vector(r.addr.tokens, runtime.clock.now_ms())[-1]
         assert epoch == 1
-        await operator.query("key_shred", node="hub", route=r.address, epoch=epoch, timeout=WAIT_S)
+        await operator.query(KEY_SHRED, ShredKey(r.address, epoch=epoch), node="hub", timeout=WAIT_S)
         await store(edge, shared, [2])
         await grant(mesh, operator, "reader", Action.REPLAY_READ, r)
         async with mesh.node("reader") as reader:
@@ -445,7 +447,7 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
             for turn in range(14, 20):
                 edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
             await shared.reached("durable", WAIT_S)
-            await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+            await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
             async with mesh.node("reader") as reader:
                 runtime = reader.session.runtime
                 await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])

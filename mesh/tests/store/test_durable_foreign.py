@@ -16,6 +16,7 @@ import pytest
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.store import Retention, outgoing, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
@@ -240,7 +241,7 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
                 async with three.node("spare") as spare:
                     contractor = await Contractor.declare(three, spare)
                     await store(spare, spare.share(COUNTS, contract="at_least_once", keep_bytes=MIB), [1])
-                await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+                await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
             await contractor.send_junk()
             await voters.stop(*NAMES)
         await voters.start(*NAMES[1:])
@@ -257,7 +258,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
             shared = spare.share(COUNTS, contract="at_least_once", keep_bytes=MIB)
             await store(spare, shared, [1, 2])
             await confirmed(shared)
-        await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         await contractor.send_junk()
         await only_events_are_left(mesh, hub, [1, 2])
     async with mesh.node("hub") as hub:

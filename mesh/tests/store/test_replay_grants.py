@@ -11,6 +11,8 @@ from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.security import Capability, Caveat, CaveatKind
 from storing import COUNTS, READING, collect, eventually, grant, store, values
 from waiting import WAIT_S
@@ -22,13 +24,13 @@ async def grant_outsider(mesh: LocalMesh, operator: Node, *capabilities: Capabil
     issued = authority_of(mesh).issuer.issue_grant(
         outsider_of(mesh), capabilities, not_after_ms=(int(time.time()) + 3_600) * 1000
     )
-    await operator.query("grant_issue", node="hub", grant=issued.raw.hex(), timeout=WAIT_S)
+    await operator.query(GRANT_ISSUE, IssueGrant(issued.raw), node="hub", timeout=WAIT_S)
 
 
 async def rotate(operator: Node, producer: Node) -> None:
     """Rotate the root key, and wait until the producer uses the new one."""
     runtime = producer.session.runtime
-    await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+    await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
     await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
 
 

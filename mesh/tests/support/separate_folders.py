@@ -77,9 +77,7 @@ class Machines(RunningNodes):
     async def admin(self, at: str = "hub") -> AsyncGenerator[VoterAdmin]:
         """What `meshfold voter` uses at a voter."""
         async with self.operator(at) as node:
-            yield VoterAdmin(
-                node.session.runtime, node.session.requester, node.session.voter_client, self.root
-            )
+            yield node.admin.voters(self.root)
 
     def voters_at(self, name: str) -> set[str]:
         """The names of the voters that a node knows."""

@@ -14,6 +14,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
 from waiting import WAIT_S
@@ -73,7 +74,7 @@ async def grant(mesh: LocalMesh, operator: Node, name: str, actions: Action, r: 
         not_after_ms=now_ms + 3_600_000,
         policy_epoch=operator.session.runtime.policy_epoch,
     )
-    await operator.query("grant_issue", node="hub", grant=issued.raw.hex(), timeout=WAIT_S)
+    await operator.query(GRANT_ISSUE, IssueGrant(issued.raw), node="hub", timeout=WAIT_S)
     return issued
 
 

@@ -13,6 +13,7 @@ from meshfold.core.writes import Shadow, WriteBinding
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Caveat
 
 WAIT_S = 30.0
@@ -31,7 +32,7 @@ async def allow(mesh: LocalMesh, operator: Node, name: str, pattern: str, *cavea
         policy_epoch=0,
         depth_left=0,
     )
-    await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+    await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
 
 
 @asynccontextmanager

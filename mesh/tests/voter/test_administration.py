@@ -21,6 +21,12 @@ from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
+from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
+from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, RevokeGrant, ShowGrant
+from meshfold.mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold.mesh.protocol.members import MEMBER_REMOVE, MEMBER_RETIRE, NODE_DECIDE, ChooseCopy, WhichMember
 from meshfold.security import Capability, GrantBook, NodeKeys
 from waiting import until
 
@@ -42,31 +48,31 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
         await join_as(mesh, "panel", tmp_path / "panel")
         own = await issue(mesh, "panel", LINE.text, "META_READ")
         admin = await issue(mesh, "gate", LINE.text, "KEY_ADMIN")
-        asked: list[tuple[str, dict[str, Any]]] = [
-            ("grant_revoke", {"id": others}),
-            ("key_rotate", {"route": ">"}),
-            ("key_rotate", {"route": "read.logical.gate.line.>"}),
-            ("key_rotate", {"route": SECRET.address}),
-            ("key_shred", {"route": SECRET.address, "epoch": 0}),
-            ("key_ls", {}),
-            ("member_retire", {"node": "operator"}),
-            ("member_rm", {"node": "operator"}),
-            ("node_decide", {"node_name": "hub", "incarnation": "00" * 8}),
-            ("group_step_down", {"group": "line-7"}),
-            ("group_step_down", {"group": "control"}),
+        asked: list[tuple[Any, Any]] = [
+            (GRANT_REVOKE, RevokeGrant(others)),
+            (KEY_ROTATE, RotateKey(">")),
+            (KEY_ROTATE, RotateKey("read.logical.gate.line.>")),
+            (KEY_ROTATE, RotateKey(SECRET.address)),
+            (KEY_SHRED, ShredKey(SECRET.address, epoch=0)),
+            (KEY_LIST, NOTHING),
+            (MEMBER_RETIRE, WhichMember("operator")),
+            (MEMBER_REMOVE, WhichMember("operator")),
+            (NODE_DECIDE, ChooseCopy("hub", incarnation="00" * 8)),
+            (GROUP_STEP_DOWN, StepDown("line-7")),
+            (GROUP_STEP_DOWN, StepDown("control")),
             ("audit", {}),
-            ("log_usage", {}),
-            ("log_get", {"key": "policy"}),
+            (LOG_USAGE, NOTHING),
+            (LOG_GET, LogKey("policy")),
             ("explain", {"who": "hub", "route": SECRET.address}),
         ]
         async with Node.open(state_dir=member.path) as gate:
             for query, args in asked:
                 with pytest.raises(GrantDenied, match="KEY_ADMIN"):
                     await gate.session.requester.ask(hub.session.runtime.identity, query, args, WAIT_S)
-            seen = await gate.query("grants", node="hub")
-            assert {row["id"] for row in seen["grants"]} == {own, admin}
-            await gate.query("key_rotate", node="hub", route=LINE.address)
-            await gate.query("grant_revoke", node="hub", id=own)
+            seen = await gate.query(GRANT_LIST, NOTHING, node="hub")
+            assert {row.id for row in seen.grants} == {own, admin}
+            await gate.query(KEY_ROTATE, RotateKey(LINE.address), node="hub")
+            await gate.query(GRANT_REVOKE, RevokeGrant(own), node="hub")
             await until(lambda: bytes.fromhex(own) in hub.session.runtime.book.policy.revoked)
             assert bytes.fromhex(others) not in hub.session.runtime.book.policy.revoked
 
@@ -78,11 +84,11 @@ async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh,
         async with Node.open(state_dir=member.path) as gate:
             for wanted in ("", others[:4], others, "none"):
                 with pytest.raises(WiringError, match="names 0 grants"):
-                    await gate.query("grant_show", node="hub", id=wanted)
+                    await gate.query(GRANT_SHOW, ShowGrant(wanted), node="hub")
             said = []
             for wanted in (others, "00" * 32):
                 with pytest.raises(MeshfoldError) as refused:
-                    await gate.query("grant_revoke", node="hub", id=wanted)
+                    await gate.query(GRANT_REVOKE, RevokeGrant(wanted), node="hub")
                 said.append(type(refused.value))
             assert said == [GrantDenied, GrantDenied]
 

@@ -19,6 +19,7 @@ from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
@@ -61,7 +62,7 @@ async def issue(
         not_after_ms=(int(time.time()) + seconds) * 1000,
         depth_left=1,
     )
-    await operator.session.voter_client.ask("grant_issue", {"grant": grant.raw.hex()}, WAIT_S)
+    await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
     return grant
 
 
@@ -353,7 +354,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
             try:
                 assert grant.tag in await readers_at(hub)
                 if end == "is revoked":
-                    await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+                    await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 elif end == "expires":
                     for node in (other, edge, operator, hub):
                         set_clock(node, LATER_S)

@@ -11,6 +11,7 @@ from expiring_grants import control_of, ended, guest_of, rotations
 from logins import authority_of, joined
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
 from meshfold.security import Grant
 from meshfold.security.grant_book import GRANTS_EACH_MAX
@@ -88,5 +89,5 @@ async def test_a_node_with_too_many_renewals_gets_a_later_one_and_loses_all_by_o
             assert shown_first.not_after_ms > soon_ms
             logged = grants_at(hub, guest)
             assert len(logged) == GRANTS_EACH_MAX + 1
-        await operator.query("grant_revoke", node="hub", id=shown_first.hash.hex())
+        await operator.query(GRANT_REVOKE, RevokeGrant(shown_first.hash.hex()), node="hub")
         assert control_of(hub).policy_store.record.revoked == {grant.hash for grant in logged}

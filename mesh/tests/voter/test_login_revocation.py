@@ -20,6 +20,10 @@ from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.credentials import MemberKeys
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.jwt import _sign, key_text, mint_user
@@ -41,8 +45,8 @@ async def until_refused(make: Callable[[], NatsTransport]) -> None:
 
 async def grants_of(operator: Node, name: str) -> list[str]:
     """Ids of a member's grants that hold."""
-    rows = (await operator.query("grants", node="hub"))["grants"]
-    return [row["id"] for row in rows if row["subject"] == name and not row["revoked"]]
+    rows = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
+    return [row.id for row in rows if row.subject == name and not row.revoked]
 
 
 async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh, tmp_path: Path) -> None:
@@ -61,7 +65,7 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             ended: list[str] = []
             thief.on_event(lambda event: ended.append(event.kind))
             for grant in await grants_of(operator, "guest"):
-                await operator.query("grant_revoke", node="hub", id=grant)
+                await operator.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
             await until(lambda: "disconnected" in ended)
             await thief.close()
             assert await refused(client_of(mesh, folder, stolen)), "the old login still opens the door"
@@ -74,7 +78,7 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             assert hub.read(SECRET).counters["dropped"] == {}
             # A new grant brings a new login.
             fresh = again(mesh, folder)
-            await operator.query("grant_issue", node="hub", grant=fresh.raw.hex())
+            await operator.query(GRANT_ISSUE, IssueGrant(fresh.raw), node="hub")
             await until(
                 lambda: not guest.session.runtime.transport.narrow and bool(guest.session.runtime.grants)
             )
@@ -99,14 +103,14 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
             asked = 0
             ask = guest.session.credentials._ask_keys
 
-            async def asking(ask_s: float) -> dict[str, Any]:
+            async def asking(ask_s: float) -> MemberKeys:
                 nonlocal asked
                 asked += 1
                 return await ask(ask_s)
 
             monkeypatch.setattr(guest.session.credentials, "_ask_keys", asking)
             for grant in await grants_of(operator, "guest"):
-                await operator.query("grant_revoke", node="hub", id=grant)
+                await operator.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
             await until(
                 lambda: guest.session.runtime.transport.narrow and guest.session.runtime.transport.connected
             )
@@ -139,11 +143,11 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
         async with Node.open("guest", context=folder.path / "context.json") as guest:
             (first,) = await grants_of(operator, "guest")
             extra = again(mesh, folder)
-            await operator.query("grant_issue", node="hub", grant=extra.raw.hex())
+            await operator.query(GRANT_ISSUE, IssueGrant(extra.raw), node="hub")
             await until(lambda: extra.hash in guest.session.runtime.grants)
             wide = (folder.path / "login.jwt").read_text()
             await guest.read(SECRET).ready(WAIT_S)
-            await operator.query("grant_revoke", node="hub", id=first)
+            await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until_refused(lambda: client_of(mesh, folder, wide))
             await until(
                 lambda: (
@@ -167,7 +171,7 @@ async def test_a_retired_node_gets_in_with_no_login_and_a_new_server_is_told(
         logins = [(folder.path / name).read_text() for name in ("login.jwt", "narrow.jwt")]
         assert not await refused(client_of(mesh, folder, logins[1]))
         await operator.session.requester.ask(
-            hub.session.runtime.identity, "member_retire", {"node": "guest"}, timeout_s=WAIT_S
+            hub.session.runtime.identity, MEMBER_RETIRE, WhichMember("guest"), timeout_s=WAIT_S
         )
         for jwt in logins:
             await until_refused(lambda jwt=jwt: client_of(mesh, folder, jwt))  # type: ignore[misc]
@@ -256,7 +260,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
         while not (held := await grants_of(operator, "guest")):
             pass
         (first,) = held
-        await operator.query("grant_issue", node="hub", grant=again(mesh, folder).raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(again(mesh, folder).raw), node="hub")
         revoker: Any = hub.session.voter.login_revoker
 
         async def nobody() -> None:
@@ -264,7 +268,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
 
         with monkeypatch.context() as broken:
             broken.setattr(revoker, "_push", nobody)
-            await operator.query("grant_revoke", node="hub", id=first)
+            await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until(
                 lambda: any("logins not revoked" in one for one in hub.session.runtime.problems.lines())
             )

@@ -8,6 +8,7 @@ import pytest
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold.security import Grant
 from meshfold.security.policy_record import REVOKED_MAX
@@ -23,8 +24,8 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
             signed(mesh, "outsider", ">", Action.VALIDATE),
         ]
         for grant in grants:
-            await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
-            await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         assert hub.session.voter.control is not None
         store = hub.session.voter.control.policy_store
         assert store.record.revoked == {grant.hash for grant in grants}
@@ -57,8 +58,8 @@ async def test_a_voter_signs_no_record_that_unsays_what_still_holds(mesh: LocalM
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
-        await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         assert hub.session.voter.control is not None
         store = hub.session.voter.control.policy_store
         record = store.record

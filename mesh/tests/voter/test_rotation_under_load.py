@@ -23,6 +23,17 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold.mesh.member.policy_sync import WRAP_OVERLAP_S
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.keys import (
+    KEY_DECLARE,
+    KEY_LIST,
+    KEY_ROTATE,
+    KEY_SHRED,
+    DeclareShreddable,
+    RotateKey,
+    ShredKey,
+)
 from meshfold.security import Keyring
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.wrap_record import WrapRecord
@@ -76,15 +87,15 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
         with Load(edge) as load:
             await until(lambda: delivered(hub) > 2000)
             for target in (FLOW.address, "read.logical.edge.>", ">"):
-                answer = await operator.query("key_rotate", node="hub", route=target)
+                answer = await operator.query(KEY_ROTATE, RotateKey(target), node="hub")
                 seen = delivered(hub)
-                assert answer["epoch"] >= 1
+                assert answer.change.epoch >= 1
                 await until(lambda seen=seen: delivered(hub) > seen + 5000)
         await until(lambda: delivered(hub) == load.sent)
         assert lost(hub) == {}
         rows = [row for row in (await operator.audit_flow())["routes"] if row["route"] == FLOW.text]
         assert all(row["unexplained"] == 0 and row["dropped"] == {} for row in rows)
-        assert len((await operator.query("key_ls", node="hub"))["epochs"]) >= 3
+        assert len((await operator.query(KEY_LIST, NOTHING, node="hub")).epochs) >= 3
 
 
 async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
@@ -97,7 +108,7 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
         runtime = edge.session.runtime
         with monkeypatch.context() as late:
             late.setattr(runtime.keyring, "install", lambda packet, voters: 0)
-            await operator.query("key_rotate", node="hub", route=">")
+            await operator.query(KEY_ROTATE, RotateKey(">"), node="hub")
             await until(lambda: any(runtime.keyring.epochs.vector(FLOW.addr.tokens, runtime.clock.now_ms())))
             edge.graph.publish(FLOW, 1)
             await until(lambda: "waits for keys" in str(runtime.problems.lines()))
@@ -111,7 +122,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             recorded: list[bytes] = []
@@ -127,7 +138,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
                 await until(lambda: delivered(reader) > 1000 and delivered(hub) > 1000)
                 before = vector(recorded[-1])
                 begun = time.monotonic()
-                await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+                await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 frames: list[bytes] = []
 
                 def catch(message: Message) -> None:
@@ -158,14 +169,14 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", reader_grant_below)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             # The packet goes missing on its way: the node has to notice by the first frame it cannot open.
             await reader.session.policy_sync.subscriptions[0].close()
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 1000)
-                await operator.query("key_rotate", node="hub", route="read.logical.edge.>")
+                await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
                 seen = delivered(reader)
                 await until(lambda: delivered(reader) > seen + 8000)
             await until(lambda: delivered(reader) == load.sent - attach(reader) + 1)
@@ -226,7 +237,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
         async with mesh.node("outsider"):
             pass
         await operator.query(
-            "grant_issue", node="hub", grant=signed(mesh, "outsider", "read.logical.edge.line.>").raw.hex()
+            GRANT_ISSUE, IssueGrant(signed(mesh, "outsider", "read.logical.edge.line.>").raw), node="hub"
         )
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
@@ -239,7 +250,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
             monkeypatch.setattr(reader.session.credentials, "_ask_keys", silence)
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 100)
-                await operator.query("key_rotate", node="hub", route="read.logical.edge.>")
+                await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
                 await until(lambda: reader.session.policy_sync.pending.given_up > 0)
             bridge: Any = reader.read(FLOW)
             await until(lambda: bridge.flow("outsider")[0]["dropped"].get("epoch_unknown", 0) > 0)
@@ -263,10 +274,10 @@ async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalM
         await hub.read(FLOW).ready(WAIT_S)
         edge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
-        listed = (await operator.query("grants", node="hub"))["grants"]
-        own = [row["id"] for row in listed if row["subject"] == "edge"]
+        listed = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
+        own = [row.id for row in listed if row.subject == "edge"]
         for grant_id in own:
-            await operator.query("grant_revoke", node="hub", id=grant_id)
+            await operator.query(GRANT_REVOKE, RevokeGrant(grant_id), node="hub")
         # A producer that will not hear goes on under its old keys, with an old stamp and an old policy epoch.
         before = hub.session.runtime.opener.counters().get("revoked", 0)
         keyring = edge.session.runtime.keyring
@@ -302,10 +313,10 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         edge.graph.publish(VAULT, 7)
         await until(lambda: delivered(hub, VAULT) == 1)
         with pytest.raises(WiringError, match="shreddable"):
-            await operator.query("key_shred", node="hub", route=FLOW.address, epoch=0)
+            await operator.query(KEY_SHRED, ShredKey(FLOW.address, epoch=0), node="hub")
         wraps = {node.name: node.session.runtime.keys.wrap_pub for node in (hub, edge)}
-        report = await operator.query("key_shred", node="hub", route=VAULT.address, epoch=1, timeout=WAIT_S)
-        assert set(report["confirmed"]) >= {"edge", "hub"}
+        report = await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
+        assert set(report.change.confirmed) >= {"edge", "hub"}
         for node in (hub, edge):
             assert node.session.runtime.keys.wrap_pub != wraps[node.name]
             with pytest.raises(KeyMissing):
@@ -332,7 +343,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
             operator.session.runtime.channels.expire(late_ms)
         assert (await operator.query("status", node="edge"))["name"] == "edge"
         with pytest.raises(WiringError, match="no epoch"):
-            await operator.query("key_shred", node="hub", route=VAULT.address, epoch=99)
+            await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=99), node="hub")
 
 
 async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_newer_one(
@@ -342,7 +353,7 @@ async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_n
         async with mesh.node("edge") as edge:
             await edge.share(VAULT).ready(WAIT_S)
         before = hub.session.runtime.identity.wrap_pub
-        await operator.query("key_shred", node="hub", route=VAULT.address, epoch=1, timeout=WAIT_S)
+        await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
         assert hub.session.runtime.keys.wrap_pub != before
     async with mesh.node("hub") as hub:
         # In memory it has only the newest key now; edge knows the one of the voter's identity.
@@ -437,7 +448,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", words.address)
-        await operator.query("grant_issue", node="hub", grant=grant.raw.hex())
+        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         listener = wide_open(mesh)
         await listener.connect()
         try:
@@ -451,7 +462,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
                 heard: list[bytes] = []
                 subject = reader.session.runtime.subjects.route_any_site("d", words.addr)
                 await listener.subscribe(subject, lambda message: heard.append(message.data))
-                await operator.query("grant_revoke", node="hub", id=grant.hash.hex())
+                await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 await until(lambda: not reader.session.runtime.grants)
                 for number in range(100):
                     edge.graph.publish(words, f"{canary} {number}")
@@ -479,17 +490,19 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         with pytest.raises(QueueFull, match="edge has 8"):
             for number in range(100):
                 address = route("edge", "greedy", str(number), schema=Schema.int()).address
-                await edge.session.voter_client.ask("key_declare", {"route": address}, WAIT_S)
+                await edge.session.voter_client.ask(KEY_DECLARE, DeclareShreddable(address), WAIT_S)
                 declared += 1
         assert declared == 8
         # Others have their own places, and a full record takes a revocation that replaces every key.
         own = route("hub", "vault", "one", schema=Schema.int()).address
-        await hub.session.voter_client.ask("key_declare", {"route": own}, WAIT_S)
+        await hub.session.voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
         size = hub.session.runtime.keyring.epochs.size_bytes
         monkeypatch.setattr("meshfold.security.epochs.RAISES_BYTES_MAX", size)
-        rows = (await operator.query("grants", node="hub"))["grants"]
-        (wide,) = [row["id"] for row in rows if row["subject"] == "edge"]
+        rows = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
+        (wide,) = [row.id for row in rows if row.subject == "edge"]
         before = hub.session.runtime.policy_epoch
-        assert (await operator.query("grant_revoke", node="hub", id=wide))["policy_epoch"] == before + 1
-        epochs = (await operator.query("key_ls", node="hub"))["epochs"]
-        assert sorted(row["epoch"] for row in epochs if "greedy" in row["node"]) == [1] * 8 + [2] * 8
+        assert (
+            await operator.query(GRANT_REVOKE, RevokeGrant(wide), node="hub")
+        ).change.policy_epoch == before + 1
+        epochs = (await operator.query(KEY_LIST, NOTHING, node="hub")).epochs
+        assert sorted(row.epoch for row in epochs if "greedy" in row.node) == [1] * 8 + [2] * 8

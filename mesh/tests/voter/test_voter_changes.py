@@ -16,9 +16,11 @@ from meshfold.core.errors import ConfigError, Fenced, FrameRejected, NoQuorum
 from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock, local_identity
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.mesh.voter.former_issuers import SERVED_KEY
 from meshfold.mesh.voter.rebuild import rebuild
-from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.security import AT_ONCE, Authority, Capability
 from meshfold.security.voter_list import VoterList
 from separate_folders import LOCK, Machines, founded
@@ -188,7 +190,7 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
             for key in (edge.keys.node_pub, machines.nodes["hub-2"].session.runtime.keys.node_pub)
         )
         async with machines.operator() as operator:
-            await operator.session.voter_client.ask("grant_issue", {"grant": given.raw.hex()}, WAIT_S)
+            await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(given.raw), WAIT_S)
         async with machines.admin() as admin:
             await admin.add("hub-2")
         async with machines.admin("hub-2") as admin:
@@ -212,7 +214,7 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
         await until(lambda: may_debug(given.tag))
         await flows(machines, "away")
         async with machines.operator("hub-2") as operator:
-            await operator.session.voter_client.ask("grant_revoke", {"id": given.hash.hex()}, WAIT_S)
+            await operator.session.voter_client.ask(GRANT_REVOKE, RevokeGrant(given.hash.hex()), WAIT_S)
         await until(lambda: not may_debug(given.tag))
 
 
@@ -234,7 +236,7 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         await machines.start(last)
         lost = await edge.control_log.put("app/edge/lost", b"2")
         async with machines.operator() as operator:
-            await operator.session.voter_client.ask("key_rotate", {"route": ">"}, WAIT_S)
+            await operator.session.voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
         await until(lambda: edge.session.runtime.policy.record.epochs.raises)
         await machines.stop(*voters)
         shutil.rmtree(tmp_path / last)
@@ -276,7 +278,7 @@ async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_vo
         session = operator.session
         granted = await session.electorate.campaign("line-7", "0" * 16, 60.0)
         assert isinstance(granted, Granted)
-        admin = VoterAdmin(session.runtime, session.requester, session.voter_client, root)
+        admin = operator.admin.voters(root)
         await admin.add("edge")
         await admin.remove("hub")
         with pytest.raises(Fenced):
@@ -306,7 +308,7 @@ async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_the
             )
             await machines.start("hub")
             async with machines.operator() as operator:
-                await operator.session.voter_client.ask("member_retire", {"node": f"gone-{number}"}, WAIT_S)
+                await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember(f"gone-{number}"), WAIT_S)
             await until(lambda: edge.policy.record == machines.control("hub").policy_store.record)
             assert edge.policy.record.revoked > before.revoked
             await flows(machines, "hub")
@@ -326,7 +328,7 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
         await until(lambda: bridge.counters["delivered"])
         await until(lambda: runtime.directory.alive(edge.session.runtime.identity.tag))
         before = runtime.policy_epoch
-        await asyncio.gather(*(ask("member_retire", {"node": "edge"}, WAIT_S) for _ in range(3)))
+        await asyncio.gather(*(ask(MEMBER_RETIRE, WhichMember("edge"), WAIT_S) for _ in range(3)))
         assert runtime.policy_epoch == before + 1
         await until(
             lambda: operator.session.bridges.incoming[COUNT.address].flow("operator")[0]["unknown_tail"]

@@ -17,6 +17,8 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from sealed_routes import signed
 from voting import NAMES, WAIT_S
 from waiting import until
@@ -99,11 +101,9 @@ async def led_once(node: Node, fence: Fence) -> int:
     return await insist(once)
 
 
-async def leading(node: Node) -> dict[str, Any]:
+async def leading(node: Node) -> GroupRow:
     """The group's line, from whoever proves that it leads."""
-    return await insist(
-        lambda: node.session.voter_client.ask_once("group_leader", {"group": "control"}, ASK_S)
-    )
+    return await insist(lambda: node.session.voter_client.ask_once(GROUP_LEADER, GroupName("control"), ASK_S))
 
 
 async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_catches_up(
@@ -118,28 +118,28 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
         for turn in range(2):
             kept[f"app/edge/a{turn}"] = await edge.control_log.put(f"app/edge/a{turn}", b"before")
             before = await leading(operator)
-            await processes.end(before["leader"], signal.SIGKILL)
+            await processes.end(str(before.leader), signal.SIGKILL)
             after = await leading(operator)
-            assert after["leader"] != before["leader"] and after["term"] > before["term"]
+            assert after.leader != before.leader and after.term > before.term
             kept[f"app/edge/b{turn}"] = await edge.control_log.put(f"app/edge/b{turn}", b"after")
             tokens.append(await led_once(edge, fence))
             # A grant, and its revocation, by the new one.
             async with three.node("outsider"):
                 pass
             grant = signed(three, "outsider", SECRET.address)
-            await operator.session.voter_client.ask("grant_issue", {"grant": grant.raw.hex()}, ASK_S)
+            await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
             async with three.node("outsider") as reader:
                 got: Any = reader.read(SECRET)
                 await got.ready(WAIT_S)
                 edge.graph.publish(SECRET, f"turn {turn}")
                 await until(lambda got=got: got.counters["delivered"] == 1)
-                await operator.session.voter_client.ask("grant_revoke", {"id": grant.hash.hex()}, ASK_S)
+                await operator.session.voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
                 # The members take it: a majority has signed it.
                 await until(lambda reader=reader: not reader.session.runtime.grants)
                 await until(lambda gone=grant.hash: gone in edge.session.runtime.policy.record.revoked)
-            await processes.start(before["leader"])
+            await processes.start(str(before.leader))
             # The one that came back has everything: it leads now, by the operator's word or by itself.
-            await to_lead(operator, before["leader"])
+            await to_lead(operator, str(before.leader))
             tokens.append(await led_once(edge, fence))
         assert tokens == sorted(set(tokens))
         found = await operator.control_log.snapshot("app/")
@@ -151,9 +151,9 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
 async def to_lead(operator: Node, name: str) -> None:
     """Have a voter lead: whoever leads else is told to step down, and the voters take turns."""
     async with asyncio.timeout(WAIT_S):
-        while (await leading(operator))["leader"] != name:
+        while (await leading(operator)).leader != name:
             with contextlib.suppress(MeshfoldError):
-                await operator.session.voter_client.ask_once("group_step_down", {"group": "control"}, ASK_S)
+                await operator.session.voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
 
 
 async def test_a_voter_that_stands_still_loses_the_lead_and_its_leases_with_it(
@@ -163,15 +163,15 @@ async def test_a_voter_that_stands_still_loses_the_lead_and_its_leases_with_it(
     async with three.node("edge") as edge, three.node("operator") as operator:
         first = await led_once(edge, fence)
         before = await leading(operator)
-        process = processes.running[before["leader"]]
+        process = processes.running[str(before.leader)]
         os.kill(process.pid, signal.SIGSTOP)
         try:
             after = await leading(operator)
-            assert after["leader"] != before["leader"]
+            assert after.leader != before.leader
             second = await led_once(edge, fence)
         finally:
             os.kill(process.pid, signal.SIGCONT)
         # It comes back as a follower, and what it granted before is behind the fence.
         third = await led_once(edge, fence)
         assert first < second < third
-        assert (await leading(operator))["term"] >= after["term"]
+        assert (await leading(operator)).term >= after.term

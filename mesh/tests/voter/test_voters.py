@@ -14,9 +14,24 @@ import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
+from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
-from meshfold.mesh.rpc.responder import Handler
+from meshfold.mesh.protocol.call import Call, Nothing
+from meshfold.mesh.protocol.credentials import CHALLENGE
+from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.members import INVITE_PUT, PutInvite
+from meshfold.mesh.protocol.policy import POLICY_SIGN, VOTER_KEYS, KeyNames, PolicySignature, SignPolicy
+from meshfold.mesh.protocol.voters import (
+    VOTER_APPOINT,
+    VOTER_CHANGE,
+    VOTER_GRACE,
+    Appoint,
+    ChangeVoters,
+    SetGrace,
+)
 from meshfold.security import Identity, PolicyRecord, Raise
 from sealed_routes import signed
 from voting import NAMES, WAIT_S, Voters
@@ -57,7 +72,7 @@ async def test_voters_that_are_told_to_step_down_take_turns(three: LocalMesh, vo
     async with three.node("operator") as operator, asyncio.timeout(WAIT_S):
         while len(led) < len(NAMES):
             with contextlib.suppress(MeshfoldError):
-                await operator.session.voter_client.ask_once("group_step_down", {"group": "control"}, ASK_S)
+                await operator.session.voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
             led.add(await voters.leader())
     assert led == set(NAMES)
 
@@ -92,8 +107,8 @@ async def test_members_read_and_write_over_any_voter(voters: Voters) -> None:
 async def revoked(voters: Voters, operator: Node, name: str) -> bytes:
     """Revoke a grant of `name`, by whoever leads; its hash."""
     grant = signed(voters.mesh, name, SECRET.address)
-    await operator.session.voter_client.ask("grant_issue", {"grant": grant.raw.hex()}, ASK_S)
-    await operator.session.voter_client.ask("grant_revoke", {"id": grant.hash.hex()}, ASK_S)
+    await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
+    await operator.session.voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
     return grant.hash
 
 
@@ -118,9 +133,13 @@ async def test_one_of_three_may_be_away_and_two_may_not(
         (third,) = set(NAMES) - {first, second}
         await voters.stop(third)
         grant = signed(voters.mesh, "hub-2", SECRET.address)
-        for command, args in (("grant_issue", {"grant": grant.raw.hex()}), ("key_rotate", {"route": ">"})):
+        changes: list[tuple[Call[Any, Any], Any]] = [
+            (GRANT_ISSUE, IssueGrant(grant.raw)),
+            (KEY_ROTATE, RotateKey(">")),
+        ]
+        for call, request in changes:
             with pytest.raises(NoQuorum) as nobody:
-                await operator.session.voter_client.ask(command, args, 1.0)
+                await operator.session.voter_client.ask(call, request, 1.0)
             assert "start the voters that are away" in str(nobody.value)
         store = voters.control(second).policy_store
         with pytest.raises((NoQuorum, NotLeader)):
@@ -141,7 +160,7 @@ async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Vot
         async with voters.mesh.node("outsider"):
             pass
         await voters.stop(away)
-        await ask("key_rotate", {"route": ">"}, ASK_S)
+        await ask(KEY_ROTATE, RotateKey(">"), ASK_S)
         # Its only grant: with it the members' key goes.
         await revoked(voters, operator, "outsider")
         leader = await voters.leader()
@@ -171,20 +190,20 @@ async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(vot
     one = replace(record, policy_epoch=record.policy_epoch + 1, log_index=record.log_index + 1, signatures=())
     two = replace(one, decided=((bytes(8), bytes(8)),))
 
-    async def ask(proposed: PolicyRecord) -> dict[str, Any]:
-        args = {"record": proposed.encode().hex(), "keys": {}}
+    async def ask(proposed: PolicyRecord) -> PolicySignature:
+        request = SignPolicy(proposed.encode(), VoterState().encode(), {})
         return await session.requester.ask(
-            voters.nodes[other].session.runtime.identity, "policy_sign", args, WAIT_S
+            voters.nodes[other].session.runtime.identity, POLICY_SIGN, request, WAIT_S
         )
 
-    assert "signature" in await ask(one)
-    assert await ask(two) == {"signed": list(one.rank)}
+    assert (await ask(one)).signature
+    assert await ask(two) == PolicySignature(signed=one.rank)
     assert await ask(one) == await ask(one)
     # Also after a restart, and though the first came to nothing.
     await voters.stop(other)
     await voters.start(other)
     await voters.lead(leader)
-    assert await ask(two) == {"signed": list(one.rank)}
+    assert await ask(two) == PolicySignature(signed=one.rank)
     (third,) = set(NAMES) - {leader, other}
     await voters.stop(third)
     await voters.lead(leader)
@@ -199,9 +218,9 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
     following = replace(record, log_index=record.log_index + 1, signatures=())
     told = voters.nodes[other].session.runtime.identity
 
-    async def ask(by: Node, proposed: PolicyRecord) -> dict[str, Any]:
-        args = {"record": proposed.encode().hex(), "keys": {}}
-        return await by.session.requester.ask(told, "policy_sign", args, WAIT_S)
+    async def ask(by: Node, proposed: PolicyRecord) -> PolicySignature:
+        request = SignPolicy(proposed.encode(), VoterState().encode(), {})
+        return await by.session.requester.ask(told, POLICY_SIGN, request, WAIT_S)
 
     with pytest.raises(NotLeader):
         await ask(voters.nodes[third], following)
@@ -218,16 +237,16 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
         assert caught.value.reason == reason
     async with voters.mesh.node("edge") as edge:
         leading = voters.nodes[leader].session.runtime.identity
-        for command, args in (
-            ("policy_sign", {}),
-            ("voter_keys", {"names": ["root/d/0"]}),
-            ("invite_put", {}),
-            ("voter_change", {}),
-            ("voter_appoint", {}),
-            ("voter_grace", {"seconds": 60}),
+        for call, asked in (
+            (POLICY_SIGN, SignPolicy(b"", VoterState().encode(), {})),
+            (VOTER_KEYS, KeyNames(["root/d/0"])),
+            (INVITE_PUT, PutInvite(b"")),
+            (VOTER_CHANGE, ChangeVoters()),
+            (VOTER_APPOINT, Appoint(b"", b"", {})),
+            (VOTER_GRACE, SetGrace(60)),
         ):
             with pytest.raises(GrantDenied):
-                await voters.while_leading(leader, edge.session.requester.ask, leading, command, args, WAIT_S)
+                await voters.while_leading(leader, edge.session.requester.ask, leading, call, asked, WAIT_S)
 
 
 async def test_a_voter_whose_votes_are_lost_does_not_vote_again(voters: Voters) -> None:
@@ -248,14 +267,14 @@ async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_que
     asked = list[str]()
     for node in voters.nodes.values():
         responder = node.session.responder
-        answer = responder._handlers["challenge"]
+        answer = responder._served[CHALLENGE.name].handler
 
-        async def slowly(asker: Identity, args: dict[str, Any], answer: Handler = answer) -> dict[str, Any]:
+        async def slowly(asker: Identity, request: Nothing, answer: Any = answer) -> Any:
             asked.append(asker.name)
             await asyncio.sleep(10 * credentials.KEYS_ASK_S)
-            return await answer(asker, args)
+            return await answer(asker, request)
 
-        responder.answers("challenge", slowly)
+        responder.serve(CHALLENGE, slowly)
     async with voters.mesh.node("edge") as edge:
         assert edge.session.heartbeats.running
     # Three voters, and each question waits twice as long as the one before.

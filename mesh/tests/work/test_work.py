@@ -16,6 +16,9 @@ from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
+from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.journal import CHANGES_MAX
@@ -232,7 +235,7 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
         term = vars(first.term("main"))
         await until(lambda: term["_trimmed_seq"])
         before = term["_trimmed_seq"]
-        await operator.session.voter_client.ask("key_rotate", {"route": ">"}, WAIT_S)
+        await operator.session.voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
         await until(lambda: term["_trimmed_seq"] > before)
         await first.close()
         async with worker(mesh, "b") as b:
@@ -329,8 +332,8 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
         totals = collect(b, TOTALS)
         b.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) == 20 and all(work.running for work in works))
-        leader = await b.session.voter_client.ask("group_leader", {"group": "control"}, WAIT_S)
-        await voters[leader["leader"]].__aexit__(None, None, None)
+        leader = await b.session.voter_client.ask(GROUP_LEADER, GroupName("control"), WAIT_S)
+        await voters[str(leader.leader)].__aexit__(None, None, None)
         await works[0].close()
         b.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) >= 40)
@@ -341,8 +344,7 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def report(node: Node, work: str, ttl_ms: int = 60_000) -> None:
-        args = {"work": work, "ttl_ms": ttl_ms, "report": b""}
-        await node.session.voter_client.ask_once("work_roster", args, WAIT_S)
+        await node.query(WORK_ROSTER, CandidateReport(work, ttl_ms, b""), timeout=WAIT_S)
 
     monkeypatch.setattr("meshfold.mesh.voter.roster_handlers.WORKS_PER_NODE_MAX", 2)
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
@@ -376,7 +378,7 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
             late = collect(a, TOTALS)
             await eventually(lambda: sorted(values(late)) == [1, 3, 6])
         # A reader that had them does not need their keys.
-        await operator.query("key_rotate", node="hub", route=">", timeout=WAIT_S)
+        await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
         runtime = b.session.runtime
         await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
         hub.graph.publish(NUMBERS, 4)
@@ -504,7 +506,7 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
             totals = collect(hub, TOTALS)
             hub.graph.publish(NUMBERS, 1)
             await eventually(lambda: totals and "disk is full" in str(a.session.runtime.problems.lines()))
-            await operator.query("grant_revoke", node="hub", id=owning.hash.hex(), timeout=WAIT_S)
+            await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
             hub.graph.publish(NUMBERS, 2)
             await eventually(lambda: second.running and not first.running)
             hub.graph.publish(NUMBERS, 3)

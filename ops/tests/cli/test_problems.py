@@ -14,6 +14,7 @@ from meshfold.core.model.problems import PROBLEMS_MAX
 from meshfold.mesh import Node
 from meshfold.mesh.node.apps.runner import run_node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.ops.cli.mesh_checks import failure_checks
 from meshfold.ops.cli.node_run import _with_traceback
 from separate_folders import founded
@@ -169,7 +170,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
             assert "lost: it fell silent" in (await operator.audit_flow())["silent"]
-            await operator.session.voter_client.ask("member_retire", {"node": "lost"}, WAIT_S)
+            await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("lost"), WAIT_S)
         await until(lambda: expected() == {"late"} and not hub.session.voter.silent_members())
 
 

@@ -9,6 +9,7 @@ import pytest
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import NoQuorum, TransportTimeout
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
 from meshfold.ops.cli.status import _status, screen_of
 from waiting import until
 
@@ -21,9 +22,11 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
 
     monkeypatch.setattr("meshfold.ops.cli.groups.LEADERLESS_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        hub.session.responder.answers("election_campaign", never)
+        hub.session.responder.serve(ELECTION_CAMPAIGN, never)
         with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):
-            await edge.query("election_campaign", node="hub", timeout=0.0999649)
+            await edge.query(
+                ELECTION_CAMPAIGN, Campaign("line", "0" * 16, 1.0), node="hub", timeout=0.0999649
+            )
         campaign = asyncio.ensure_future(edge.election("line").campaign())
         await until(edge.session.electorate.campaigns)
         screen = "\n".join(screen_of(await _status(operator), 200, 50))
@@ -43,7 +46,7 @@ async def test_status_names_no_leader_whose_lease_has_ended_at_its_node(mesh: Lo
         async with mesh.node("edge") as edge:
             lease = await edge.election("line").campaign(lease=60.0)
             assert await leaders() == ["edge"]
-            hub.session.responder.answers("election_resign", unanswered)
+            hub.session.responder.serve(ELECTION_RESIGN, unanswered)
             await lease.resign()
             assert await leaders() == []
         async with mesh.node("edge") as edge:

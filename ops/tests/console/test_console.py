@@ -16,8 +16,9 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.flow_totals import totals_of
-from meshfold.ops.cli.voters import ask_voters
+from meshfold.mesh.protocol.grants import GRANT_LIST
 from meshfold.ops.console.api import STATIC
 from meshfold.ops.console.listener import listen_on
 from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Schedule
@@ -93,16 +94,16 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
             words = f"-m meshfold grant issue outsider {counts.text} --action META_READ --action PAYLOAD_OPEN"
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
         (grant,) = (
-            one for one in (await ask_voters(operator, "grants"))["grants"] if one["subject"] == "outsider"
+            one for one in (await operator.query(GRANT_LIST, NOTHING)).grants if one.subject == "outsider"
         )
-        assert grant["capabilities"][0]["actions"] == "META_READ|PAYLOAD_OPEN"
+        assert grant.capabilities[0].actions == "META_READ|PAYLOAD_OPEN"
         async with console(mesh, "outsider") as (client, _, _), feed(client, "mesh") as survey:
             seen = await survey(lambda found: {"mesh", "catalog/hub", "totals/hub"} <= found.keys())
             assert counts.text in str(seen) and secret.text not in str(seen)
             assert not seen["mesh"]["administers"] and seen["totals/hub"]["shared"] == 1
             async with feed(client, "route", secret.text) as values:
                 assert list(await values(bool)) == ["error"]
-            revoke = f"api/actions/revoke?of={grant['id']}"
+            revoke = f"api/actions/revoke?of={grant.id}"
             assert (await client.post(revoke)).status_code == 403
             assert (await client.post("api/actions/step-down?of=control")).status_code == 403
             hub.graph.publish(counts, 2**60 + 1)

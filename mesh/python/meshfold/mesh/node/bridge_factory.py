@@ -17,14 +17,13 @@ from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.rpc.write_client import check_request_route
 from meshfold.mesh.rpc.write_server import WriteServer
 
 __all__ = ("BridgeFactory",)
 
-#: Timeout of the query that makes a route shreddable, in seconds.
-DECLARE_S: Final = 5.0
 #: The flow policy of a bridge where neither the caller, the route nor the graph has one: publishers never wait for other nodes.
 DEFAULT_FLOW: Final = FlowPolicy("propagate", None, "none", "queued", "drop_oldest")
 
@@ -116,7 +115,7 @@ class BridgeFactory:
         if bridge is not None and bridge.on_demand and self._contacts.has_reader(route.address):
             bridge.on_demand = False
         if self._misses_own_keys(route):
-            await self._voter_client.ask("key_declare", {"route": route.address}, DECLARE_S)
+            await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
 
     def _misses_own_keys(self, route: Route[Any]) -> bool:
         return route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens)

@@ -42,6 +42,7 @@ from meshfold.security import Identity
 
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor
+    from meshfold.mesh.node.administration import Administration
     from meshfold.mesh.work.join import MeshJoinPlan
     from meshfold.mesh.work.operators_task import Build
     from meshfold.mesh.work.queues.work_queue import WorkQueue
@@ -586,6 +587,17 @@ class Node:
         :param timeout: seconds for each node; default: that of the call
         """
         return self._reply(self._query_all(call, request, timeout))
+
+    @property
+    def admin(self) -> Administration:
+        """Changes the policy and the voters, for a node whose grants allow that.
+
+        :raises WiringError: if the node is not connected
+        """
+        from meshfold.mesh.node.administration import Administration
+
+        session = self._running()
+        return Administration(session.runtime, session.requester, session.voter_client)
 
     def why(self, event_id: str) -> Reply[dict[str, Any]]:
         """The causes of an event on all nodes and linked sites, as a tree of event, route, node, operator, taints and causes.

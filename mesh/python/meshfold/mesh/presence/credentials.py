@@ -14,7 +14,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
+
+from msgspec import structs
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import (
@@ -30,7 +32,17 @@ from meshfold.core.ports import TransportEvent
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import possession_request
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.credentials import (
+    GRANTED,
+    KEYS,
+    SHREDDED,
+    Erased,
+    FetchKeys,
+    MemberKeys,
+    Possession,
+    ShreddedEpoch,
+)
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
@@ -44,7 +56,7 @@ KEYS_WAIT_S: Final = 60.0
 COMMAND_WAIT_S: Final = 20.0
 #: Timeout of one query, in seconds. For a single voter it doubles up to the maximum: a busy voter would otherwise spend its time
 #: on queries that were given up.
-KEYS_ASK_S: Final = 1.0
+KEYS_ASK_S: Final = KEYS.timeout_s
 KEYS_ASK_S_MAX: Final = 16.0
 #: The same for a refresh. All nodes refresh at once when the voters change.
 REFRESH_ASK_S: Final = 2.5
@@ -104,8 +116,8 @@ class Credentials:
         runtime.login_current.set()
         runtime.transport.on_event(self._on_transport_event)
         policy_sync.on_policy(self._on_policy)
-        responder.answers("granted", self.answer_granted)
-        responder.answers("shredded", self.answer_shredded)
+        responder.serve(GRANTED, self.answer_granted)
+        responder.serve(SHREDDED, self.answer_shredded)
 
     async def begin(self, *, needs_keys: bool = True) -> None:
         """Get the first keys. A node without a grant starts without them.
@@ -196,23 +208,19 @@ class Credentials:
             timeout_s=wait_s,
         )
 
-    async def _ask_keys(self, ask_s: float) -> dict[str, Any]:
-        nonce = os.urandom(16).hex()
-        args: dict[str, Any] = {
-            "grants": [grant.raw.hex() for grant in self._runtime.grants.values()],
-            "login": True,
-            "nonce": nonce,
-        }
+    async def _ask_keys(self, ask_s: float) -> MemberKeys:
+        grants = [grant.raw for grant in self._runtime.grants.values()]
+        request = FetchKeys(grants, nonce=os.urandom(16), login=True)
         try:
-            document = await self._voter_client.ask("keys", args, ask_s, self._prove)
+            answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)
         except (GrantDenied, GrantRevoked):
             self._policy_sync.saved_keys.erase()
             raise
-        if document.get("nonce") != nonce:
+        if answer.nonce != request.nonce:
             raise FrameRejected("replay", "the answer to another question")
-        return document
+        return answer
 
-    def _prove(self, voter: Identity, args: dict[str, Any], challenge: str) -> dict[str, Any]:
+    def _prove(self, voter: Identity, request: FetchKeys, challenge: bytes) -> FetchKeys:
         """Add a proof for one voter that this node holds the key of its grants."""
         runtime = self._runtime
         incarnation = self._runtime.graph.incarnation
@@ -220,14 +228,14 @@ class Credentials:
             runtime.keys,
             cluster=runtime.context.cluster,
             verifier_pub=voter.node_pub,
-            verb="keys",
-            request=possession_request(args),
-            challenge=bytes.fromhex(challenge),
+            verb=KEYS.name,
+            request=request.signed_part(),
+            challenge=challenge,
             incarnation=incarnation,
         )
-        return args | {"challenge": challenge, "pop": proof.hex(), "incarnation": incarnation.hex()}
+        return structs.replace(request, possession=Possession(challenge, proof, incarnation))
 
-    async def _install(self, document: dict[str, Any]) -> bool:
+    async def _install(self, answer: MemberKeys) -> bool:
         """Apply a voter's answer: keys, policy, grants, issuers, login. Return whether the login has new rights.
 
         Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds the new grants. Then
@@ -235,24 +243,24 @@ class Credentials:
         """
         runtime = self._runtime
         problems = self._runtime.problems
-        runtime.known_voters.take(VoterState.decode(bytes.fromhex(document["voter_state"])))
-        record = PolicyRecord.parse(bytes.fromhex(document["policy"]))
+        runtime.known_voters.take(VoterState.decode(answer.voter_state))
+        record = PolicyRecord.parse(answer.policy)
         if record.voters != voters_hash(runtime.voters):
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
         self._terms = record.voters, record.grace_ms
-        self._policy_sync.take(bytes.fromhex(document["policy"]), fresh=True)
-        self._policy_sync.install(bytes.fromhex(document["packet"]))
+        self._policy_sync.take(answer.policy, fresh=True)
+        self._policy_sync.install(answer.packet)
         now_ms = runtime.clock.now_ms()
-        renewed = self._apply_identities(document)
+        renewed = self._apply_identities(answer)
         held = {grant.raw for grant in runtime.grants.values()}
-        grants = [Grant.parse(raw) for raw in map(bytes.fromhex, document["grants"]) if raw not in held]
+        grants = [Grant.parse(raw) for raw in answer.grants if raw not in held]
         fresh = [
             grant
             for grant in grants
             if grant.tag == runtime.identity.tag and grant.hash not in runtime.grants
         ]
         runtime.grants.update({grant.hash: grant for grant in fresh})
-        self._drop_expired(confirmed=set(map(bytes.fromhex, document["grants"])))
+        self._drop_expired(confirmed=set(answer.grants))
         # Other nodes look only at the first grants that they are shown.
         last_first = sorted(runtime.grants.values(), key=lambda grant: -grant.not_after_ms)
         runtime.grants = {grant.hash: grant for grant in last_first}
@@ -264,7 +272,7 @@ class Credentials:
         self._unsaved_grants.update(grant.hash for grant in fresh)
         self._unsaved += renewed
         try:
-            changed = await self._save(document["login"], record.grace_ms)
+            changed = await self._save(answer.login, record.grace_ms)
         except OSError as error:
             self._incomplete = True
             problems.report(
@@ -311,7 +319,7 @@ class Credentials:
         self._unsaved_grants.clear()
         return changed
 
-    def _apply_identities(self, document: dict[str, Any]) -> list[Callable[[], None]]:
+    def _apply_identities(self, answer: MemberKeys) -> list[Callable[[], None]]:
         """Use renewed identities of this node and of the voters. Return the functions that save them.
 
         :raises FrameRejected: if one does not verify, or has another key
@@ -319,14 +327,14 @@ class Credentials:
         runtime = self._runtime
         store = self._runtime.store
         save = list[Callable[[], None]]()
-        raw = bytes.fromhex(str(document.get("identity", "")))
+        raw = answer.identity
         if raw and raw != runtime.identity.raw:
             identity = runtime.directory.admit(raw)
             if identity.node_pub != runtime.identity.node_pub:
                 raise FrameRejected("member", "another node's identity")
-            save.append(partial(store.save_identity, identity, str(document.get("narrow", ""))))
+            save.append(partial(store.save_identity, identity, answer.narrow))
             runtime.identity = identity
-        voters = tuple(bytes.fromhex(str(one)) for one in document.get("voters", ()))
+        voters = tuple(answer.voters)
         if (
             runtime.known_voters.current is None
             and voters
@@ -424,16 +432,16 @@ class Credentials:
             runtime.store.disable(revoked)
             self.renew_login_soon()
 
-    async def answer_granted(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer_granted(self, sender: Identity, request: Nothing) -> Nothing:
         """Answer `granted`: a voter has a new grant for this node, or one of its grants has expired."""
         self._runtime.require_voter(sender)
         self.renew_login_soon()
-        return {}
+        return NOTHING
 
-    async def answer_shredded(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer_shredded(self, sender: Identity, request: ShreddedEpoch) -> Erased:
         """Answer `shredded`: whether an epoch is erased here."""
         self._runtime.require_voter(sender)
-        return {"done": await self._policy_sync.has_shredded(str(args.get("name", "")))}
+        return Erased(await self._policy_sync.has_shredded(request.name))
 
     async def close(self) -> None:
         """Stop refreshing. A login is finished first: cancelling a connect could leave its connection open."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
+from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.route_claims import RouteUse
@@ -19,6 +19,7 @@ from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.presence.member_subscriber import ALIVE_S, Everyone, MemberSubscriber
 from meshfold.mesh.presence.saved_contacts import ContactRow, SavedContacts
+from meshfold.mesh.protocol.elections import TASK_RUNNER, TaskProducer
 from meshfold.mesh.protocol.records import Heartbeat, decode
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -201,12 +202,8 @@ class Discovery:
 
     async def find_runner(self, producer: bytes) -> Identity | None:
         """Return the living member that runs the task with a producer id, or None. Raises as `VoterClient.ask`."""
-        try:
-            found = await self._voter_client.ask("task_runner", {"producer": producer.hex()}, ALIVE_S)
-        except ConfigError:
-            # The leading voter has an earlier version.
-            return None
-        return await self.find(id=found["leader_id"]) if found["leader_id"] else None
+        runner = await self._voter_client.ask(TASK_RUNNER, TaskProducer(producer))
+        return await self.find(id=runner.id) if runner.id else None
 
     async def everyone(self) -> Everyone:
         """Return the members as the voters know them. If no voter answers, those that this node or its folder knows.

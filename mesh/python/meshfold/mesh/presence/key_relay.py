@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError, NoQuorum
@@ -19,6 +17,7 @@ from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import POLICY_LATE_MS, PolicySync
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.contacts import Contacts
+from meshfold.mesh.protocol.credentials import KEYS_OF, RELAY_KEYS, KeyDelivery, KeysOf, RelayKeys
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -30,18 +29,11 @@ __all__ = ("KeyRelay",)
 
 #: Contacts that are asked in one attempt.
 ASKED_MAX: Final = 3
-#: Timeout of a query, and the pause between two attempts, in seconds.
-ASK_S: Final = 3.0
+#: Seconds between two attempts.
 PAUSE_S: Final = 1.0
 #: Queries that are passed on for one node: at once, and again each second.
 RELAYED_MAX: Final = 4
 RELAYED_PER_S: Final = 1
-
-
-class _Relayed(msgspec.Struct):
-    voter_state: str
-    policy: str
-    packet: str
 
 
 class KeyRelay:
@@ -63,7 +55,7 @@ class KeyRelay:
         self._contacts = contacts
         self._relayed = Allowance(RELAYED_MAX, RELAYED_PER_S)
         self._jobs: list[asyncio.Task[None]] = []
-        responder.answers("relay_keys", self.answer)
+        responder.serve(RELAY_KEYS, self.answer)
 
     def start(self) -> None:
         """Ask from now on, whenever keys or the policy are missing and a voter is not heard."""
@@ -91,20 +83,20 @@ class KeyRelay:
         if (contact := runtime.directory.lookup(tag)) is None:
             return
         with contextlib.suppress(MeshfoldError):
-            args = {"wrap": runtime.wrap_record.hex()}
-            self._take(await self._requester.ask(contact, "relay_keys", args, ASK_S), contact)
+            self._take(
+                await self._requester.ask(contact, RELAY_KEYS, RelayKeys(runtime.wrap_record)), contact
+            )
 
-    def _take(self, answer: dict[str, Any], contact: Identity) -> None:
+    def _take(self, relayed: KeyDelivery, contact: Identity) -> None:
         try:
-            relayed = msgspec.convert(answer, _Relayed)
-            self._runtime.known_voters.take(VoterState.decode(bytes.fromhex(relayed.voter_state)))
-            self._policy_sync.take(bytes.fromhex(relayed.policy), confirms=False)
-            self._policy_sync.install(bytes.fromhex(relayed.packet))
-        except (FrameRejected, ValueError, msgspec.ValidationError) as error:
+            self._runtime.known_voters.take(VoterState.decode(relayed.voter_state))
+            self._policy_sync.take(relayed.policy, confirms=False)
+            self._policy_sync.install(relayed.packet)
+        except (FrameRejected, ValueError) as error:
             reason = error.reason if isinstance(error, FrameRejected) else "format"
             self._runtime.refusals.reject(reason, f"keys from {contact.name}")
 
-    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer(self, sender: Identity, request: RelayKeys) -> KeyDelivery:
         """Answer `relay_keys` with what the voters have for the sender. Raises as `VoterClient.ask_once`.
 
         :raises FrameRejected: with reason `limit` if the sender asks too often
@@ -112,8 +104,7 @@ class KeyRelay:
         self._relayed.spend(sender.tag, 1, self._runtime.clock.mono_ns())
         if self._policy_is_late():
             raise NoQuorum(f"{self._runtime.name} does not hear the voters either", group=GROUP)
-        asked = {"identity": sender.raw.hex(), "wrap": str(args["wrap"])}
-        return await self._voter_client.ask_once("keys_of", asked, ASK_S)
+        return await self._voter_client.ask_once(KEYS_OF, KeysOf(sender.raw, request.wrap))
 
     async def close(self) -> None:
         """Stop asking."""

@@ -7,16 +7,29 @@ that changes the mesh is refused if it has an unknown field: the field might hav
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Annotated, Any, Final, Generic, Literal, TypeVar, get_origin
 
 import msgspec
 
 from meshfold.core.errors import FrameRejected
 
-__all__ = ("NOTHING", "AnswerT", "Answers", "Call", "Change", "Nothing", "Record", "RequestT", "untyped")
+__all__ = (
+    "NOTHING",
+    "AnswerT",
+    "Answers",
+    "Call",
+    "Change",
+    "Count",
+    "Nothing",
+    "Record",
+    "RequestT",
+    "untyped",
+)
 
 RequestT = TypeVar("RequestT")
 AnswerT = TypeVar("AnswerT")
+#: A number of things, an index or a version.
+Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -100,7 +113,8 @@ class Answers(Generic[AnswerT]):
 
 
 def _refuses_unknown_fields(kind: type) -> bool:
-    return issubclass(kind, msgspec.Struct) and kind.__struct_config__.forbid_unknown_fields
+    struct: type = get_origin(kind) or kind
+    return issubclass(struct, msgspec.Struct) and struct.__struct_config__.forbid_unknown_fields
 
 
 def untyped(command: str) -> Call[dict[str, Any], dict[str, Any]]:

@@ -24,7 +24,6 @@ __all__ = (
     "decode",
     "embed",
     "encode",
-    "possession_request",
 )
 
 T = TypeVar("T", bound=msgspec.Struct)
@@ -193,8 +192,3 @@ def convert(document: dict[str, Any], kind: type[T]) -> T:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
         raise FrameRejected("decode", str(error)) from None
-
-
-def possession_request(args: dict[str, Any]) -> bytes:
-    """The part of a `keys` query that its proof of possession signs."""
-    return "\n".join([str(args.get("nonce", "")), *map(str, args.get("grants", []))]).encode()

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.discovery import CLOCK, ClockReading
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import CLOCK_MS_MAX, Identity
@@ -25,7 +27,6 @@ __all__ = ("ClockCheck",)
 #: Seconds between two comparisons: usually, and while this clock is wrong.
 COMPARE_S: Final = 60.0
 COMPARE_WRONG_S: Final = 5.0
-ASK_S: Final = 2.0
 #: Seconds before the comparison that a refused heartbeat triggers. It doubles while more of them follow.
 COMPARE_SOON_S: Final = 1.0
 #: Members that a single voter asks.
@@ -61,7 +62,7 @@ class ClockCheck:
         #: suspects whose clocks do differ from ours, by tag
         self._differing: dict[bytes, _Differing] = {}
         self._job: asyncio.Task[None] | None = None
-        responder.answers("clock", self.answer)
+        responder.serve(CLOCK, self.answer)
 
     @property
     def _votes(self) -> bool:
@@ -71,7 +72,7 @@ class ClockCheck:
     def _others(self) -> list[Identity]:
         return [one for one in self._known_voters.voters if one.tag != self._tag]
 
-    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer(self, sender: Identity, request: Nothing) -> ClockReading:
         """Answer `clock`: the wall clock, and how far it is ahead of most others.
 
         That offset is None if the clock was set since the last comparison.
@@ -79,7 +80,7 @@ class ClockCheck:
         set_since = abs(self._base_ms() - self._compared_ms) >= WARN_MS
         if set_since:
             self._suspected.set()
-        return {"now_ms": self._clock.now_ms(), "ahead_ms": None if set_since else self.offset_ms or 0}
+        return ClockReading(self._clock.now_ms(), None if set_since else self.offset_ms or 0)
 
     def _base_ms(self) -> int:
         """The difference of wall clock and monotonic clock. It changes only when the wall clock is set."""
@@ -149,16 +150,15 @@ class ClockCheck:
         begun_ms = self._clock.now_ms()
         begun_mono_ms = self._clock.mono_ms()
         try:
-            answer = await self._requester.ask(other, "clock", {}, ASK_S)
-            theirs_ms = int(answer["now_ms"])
-            if not self._votes:
-                # A voter corrects its answer if its clock is wrong, and does not count if it was set since.
-                known_ms = answer.get("ahead_ms", 0)
-                if known_ms is None:
-                    return None
-                theirs_ms -= int(known_ms)
-        except (MeshfoldError, KeyError, TypeError, ValueError, OverflowError):
+            reading = await self._requester.ask(other, CLOCK, NOTHING)
+        except MeshfoldError:
             return None
+        theirs_ms = reading.now_ms
+        if not self._votes:
+            # A voter corrects its answer if its clock is wrong, and does not count if it was set since.
+            if reading.ahead_ms is None:
+                return None
+            theirs_ms -= reading.ahead_ms
         # The monotonic clock measures the duration, because our wall clock may be set meanwhile.
         ended_ms = begun_ms + self._clock.mono_ms() - begun_mono_ms
         return ahead_ms(begun_ms, theirs_ms, ended_ms)

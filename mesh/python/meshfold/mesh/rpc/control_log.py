@@ -7,7 +7,6 @@ does not apply it twice.
 from __future__ import annotations
 
 import asyncio
-import base64
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any, Final
@@ -23,13 +22,23 @@ from meshfold.core.errors import (
 from meshfold.core.model.arguments import check_size
 from meshfold.core.ports import Change, LogStatus, Versioned
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.control_log import (
+    LOG_GET,
+    LOG_SNAPSHOT,
+    LOG_SUBMIT,
+    LOG_WATCH,
+    LogCommand,
+    LogKey,
+    ReadSnapshot,
+    WatchLog,
+)
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc.voter_client import VoterClient
 
 __all__ = ("NodeLog",)
 
-#: Timeout of one query, and of a whole call, in seconds.
-ASK_S: Final = 2.0
+#: Seconds for which a request is repeated.
 CALL_S: Final = 10.0
 PAUSE_S: Final = 0.05
 #: Seconds before a watch asks again after the voters did not answer.
@@ -103,14 +112,14 @@ class NodeLog:
         """
         while True:
             try:
-                answer = await self._voters().ask_once("log_watch", {"prefix": prefix, "after": after}, ASK_S)
+                answer = await self._voters().ask_once(LOG_WATCH, WatchLog(prefix, after))
             except (*TRANSIENT, NoQuorum):
                 await asyncio.sleep(RETRY_S)
                 continue
-            for index, key, value in answer["changes"]:
-                yield Change(int(index), str(key), None if value is None else base64.b64decode(value))
-            after = max(after, int(answer["upto"]))
-            if not answer["changes"]:
+            for change in answer.changes:
+                yield Change(change.index, change.key, change.value)
+            after = max(after, answer.upto)
+            if not answer.changes:
                 await asyncio.sleep(PAUSE_S)
 
     def status(self) -> LogStatus:
@@ -120,7 +129,7 @@ class NodeLog:
         """
         return self._status()
 
-    async def _ask(self, command: str, args: dict[str, Any]) -> dict[str, Any]:
+    async def _ask(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
         """Ask until there is an answer, for at most `CALL_S`.
 
         :raises TransportTimeout: if the only voter did not answer
@@ -131,29 +140,20 @@ class NodeLog:
         deadline = loop.time() + CALL_S
         while True:
             try:
-                return await self._voters().ask(command, args, ASK_S)
+                return await self._voters().ask(call, request)
             except TRANSIENT:
                 if loop.time() + PAUSE_S >= deadline:
                     raise
             await asyncio.sleep(PAUSE_S)
 
     async def _get(self, key: str) -> Versioned | None:
-        found = await self._ask("log_get", {"key": key})
-        if found["version"] == 0:
-            return None
-        return Versioned(base64.b64decode(found["value"]), int(found["version"]))
+        saved = await self._ask(LOG_GET, LogKey(key))
+        return Versioned(saved.value, saved.version) if saved.version else None
 
     async def _submit(self, op: Op, key: str, value: bytes = b"", version: int = 0) -> int | None:
         check_size("the value", len(value), VALUE_BYTES_MAX, "keep only control state in the log", key)
-        args = {
-            "op": op.name,
-            "key": key,
-            "value": base64.b64encode(value).decode(),
-            "version": version,
-            "id": base64.b64encode(secrets.token_bytes(8)).decode(),
-        }
-        index = (await self._ask("log_submit", args))["index"]
-        return None if index is None else int(index)
+        command = LogCommand(op.name, key, secrets.token_bytes(8), value, version)
+        return (await self._ask(LOG_SUBMIT, command)).index
 
     async def _snapshot(self, prefix: str) -> Mapping[str, Versioned]:
         for _ in range(SNAPSHOT_ATTEMPTS_MAX):
@@ -161,10 +161,9 @@ class NodeLog:
             cursor = ""
             try:
                 while True:
-                    page = await self._ask("log_snapshot", {"prefix": prefix, "cursor": cursor})
-                    for key, version, value in page["items"]:
-                        items[str(key)] = Versioned(base64.b64decode(value), int(version))
-                    cursor = str(page["cursor"])
+                    page = await self._ask(LOG_SNAPSHOT, ReadSnapshot(prefix, cursor))
+                    items |= {item.key: Versioned(item.value, item.version) for item in page.items}
+                    cursor = page.cursor
                     if not cursor:
                         return items
             except QueueFull:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from base64 import b64encode
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Event, Graph, Route
+from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
 
 if TYPE_CHECKING:
     from meshfold.core.writes import Shadow
@@ -76,7 +76,7 @@ class DeviceReplies:
                 waiting.events.append(event)
                 self._loop.call_soon_threadsafe(waiting.came.set)
 
-    def outcome(self, write: str) -> dict[str, Any] | None:
+    def outcome(self, write: str) -> WriteOutcome | None:
         """The answer to the request that was just published. None if the device has not replied yet: call `wait` then."""
         events = self._caused_by(write)
         if not events and self._shadow is not None:
@@ -85,9 +85,9 @@ class DeviceReplies:
             if not (events := self._caused_by(write)):
                 return None
             del self._waiting[write]
-        return self._document(write, events)
+        return self._outcome_of(write, events)
 
-    async def wait(self, write: str, wait_s: float) -> dict[str, Any]:
+    async def wait(self, write: str, wait_s: float) -> WriteOutcome:
         """The answer to a request when the device has replied, or after `wait_s`."""
         waiting = self._waiting[write]
         try:
@@ -96,23 +96,23 @@ class DeviceReplies:
                     await waiting.came.wait()
         finally:
             del self._waiting[write]
-        return self._document(write, list(waiting.events))
+        return self._outcome_of(write, list(waiting.events))
 
     def _caused_by(self, write: str) -> list[Event[Any]]:
         return [event for event in tuple(self._recent) if write in event.parents]
 
-    def _document(self, write: str, events: list[Event[Any]]) -> dict[str, Any]:
-        """`state`: of the first acknowledgement, else of a report, else `taken`; and the last reported `value` in base64."""
-        document = {"write": write, "state": "reported" if events else "taken"}
+    def _outcome_of(self, write: str, events: list[Event[Any]]) -> WriteOutcome:
+        state: WriteState = "reported" if events else "taken"
+        value = None
         ack = None if self._shadow is None else self._shadow.binding.ack
         for event in events:
             if ack is not None and event.route.address == ack.address:
-                if document["state"] == "reported":
-                    document["state"] = "acknowledged" if event.value else "refused"
+                if state == "reported":
+                    state = "acknowledged" if event.value else "refused"
             # A device may report another quantity than it is asked for, such as a position for a speed.
             elif event.route.schema.id == self._route.schema.id and (payload := event.payload) is not None:
-                document["value"] = b64encode(payload).decode()
-        return document
+                value = payload
+        return WriteOutcome(write, state, value)
 
     def close(self) -> None:
         """Stop observing, until the next `expect`."""

@@ -27,12 +27,19 @@ from meshfold.consensus.holding import Holding
 from meshfold.core.errors import NoQuorum, NotLeader, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Clock
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.protocol.elections import (
+    ELECTION_CAMPAIGN,
+    ELECTION_CURRENT,
+    ELECTION_KEEP,
+    ELECTION_RESIGN,
+    Campaign,
+    GroupName,
+    HeldLease,
+)
 from meshfold.mesh.rpc.voter_client import VoterClient
 
 __all__ = ("Election", "MeshElectorate")
 
-#: Timeout of one query to the voters.
-ASK_S: Final = 1.0
 #: Seconds between two queries of an observer.
 OBSERVE_S: Final = 0.25
 #: A node counts as a candidate for this time after its next query was due.
@@ -51,7 +58,7 @@ class MeshElectorate:
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
-        self._campaign_s = ASK_S
+        self._campaign_s = ELECTION_CAMPAIGN.timeout_s
         self._campaigns: dict[str, _Campaign] = {}
         #: by election and number of the token
         self._leases: dict[tuple[str, int], Holding] = {}
@@ -86,29 +93,31 @@ class MeshElectorate:
             own.ends_s = max(own.led_s, time.monotonic()) + CANDIDATE_S
 
     async def _ask_for_lease(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
-        asked = {"name": name, "claim": claim, "lease_s": lease_s}
         sent_ns = time.monotonic_ns()
         try:
-            answer = await self._voters.ask_once("election_campaign", asked, self._campaign_s)
+            answer = await self._voters.ask_once(
+                ELECTION_CAMPAIGN, Campaign(name, claim, lease_s), self._campaign_s
+            )
         except TransportTimeout as error:
             if not error.fields.get("no_responders"):
                 # The voters may be slow. An answer that takes as long as the lease would be of no use.
-                self._campaign_s = max(ASK_S, min(2 * self._campaign_s, lease_s / 2))
+                self._campaign_s = max(ELECTION_CAMPAIGN.timeout_s, min(2 * self._campaign_s, lease_s / 2))
             raise
-        self._campaign_s = max(ASK_S, self._campaign_s / 2)
-        if "token" not in answer:
-            return Busy(str(answer["leader"]), int(answer["retry_ms"]))
-        timing = LeaseTiming(answer["lease_ms"], answer["keep_alive_ms"], answer["election_ms"])
-        token = Token(name, int(answer["token"]), bytes.fromhex(str(answer["proof"])))
+        self._campaign_s = max(ELECTION_CAMPAIGN.timeout_s, self._campaign_s / 2)
+        won = answer.lease
+        if won is None:
+            return Busy(answer.leader, answer.retry_ms)
+        timing = LeaseTiming(won.lease_ms, won.keep_alive_ms, won.election_ms)
+        token = Token(name, won.token, won.proof)
         self._forget_ended()
         self._leases[name, token.number] = Holding(sent_ns=sent_ns, held_ns=timing.held_ns, now_ns=sent_ns)
         return Granted(token, timing)
 
     async def keep_alive(self, token: Token, timeout_s: float) -> None:
         """Renew the lease once."""
-        args = {"name": token.election, "token": token.number, "signer": token.proof[:8].hex()}
+        request = HeldLease(token.election, token.number, signer=token.proof[:8])
         sent_ns = time.monotonic_ns()
-        await self._voters.ask_once("election_keep", args, timeout_s)
+        await self._voters.ask_once(ELECTION_KEEP, request, timeout_s)
         self._campaigns.pop(token.election, None)
         if (holding := self._leases.get((token.election, token.number))) is not None:
             holding.answered(sent_ns, time.monotonic_ns())
@@ -117,15 +126,14 @@ class MeshElectorate:
         """Give the lease back. Return whether it was still held."""
         self._campaigns.pop(token.election, None)
         self._leases.pop((token.election, token.number), None)
-        args = {"name": token.election, "token": token.number}
-        return bool((await self._voters.ask_once("election_resign", args, ASK_S))["held"])
+        return (await self._voters.ask_once(ELECTION_RESIGN, HeldLease(token.election, token.number))).held
 
     async def current(self, name: str) -> Leadership | None:
         """The current leader."""
-        found = await self._voters.ask_once("election_current", {"name": name}, ASK_S)
-        if found["leader"] is None:
+        leader = await self._voters.ask_once(ELECTION_CURRENT, GroupName(name))
+        if leader.name is None:
             return None
-        return Leadership(Token(name, int(found["token"])), str(found["leader"]), str(found["leader_id"]))
+        return Leadership(Token(name, leader.token), leader.name, leader.id)
 
 
 class Election:

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from msgspec import structs
 
@@ -29,6 +29,7 @@ from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
+from meshfold.mesh.protocol.writes import WriteOutcome
 from meshfold.mesh.rpc.requester import answer_subject
 from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_message, seal_message
 from meshfold.security import Identity, OpenedControl
@@ -40,8 +41,8 @@ __all__ = ("Outcome", "RequestListener")
 _log = logging.getLogger("meshfold.mesh")
 
 Request = TypeVar("Request", bound=Query | Write)
-#: The document of an answer, or what returns it later.
-Outcome = dict[str, Any] | Awaitable[dict[str, Any]]
+#: What the work on a request returns: at once, or later.
+Outcome = WriteOutcome | Awaitable[WriteOutcome]
 #: Seals the answer to one request.
 _Seal = Callable[[Answer], bytes]
 
@@ -59,7 +60,7 @@ class RequestListener(Generic[Request]):
         jobs_max: int,
         jobs_each_max: int,
     ) -> None:
-        """Open messages of `kind` as `record`, and answer each with the document that `work` returns.
+        """Open messages of `kind` as `record`, and answer each with what `work` returns.
 
         :param jobs_max: requests that are worked on at once; further ones are refused, counted as `limit`
         :param jobs_each_max: the same for one sender, so that none can keep the others out
@@ -191,7 +192,7 @@ class RequestListener(Generic[Request]):
         except Exception as error:  # noqa: BLE001 - a request must not affect anything else
             self._reply(self._refusal(sender, error), reply, seal)
             return
-        if isinstance(outcome, dict):
+        if isinstance(outcome, WriteOutcome):
             self._reply(self._answer(outcome), reply, seal)
             return
 
@@ -209,8 +210,8 @@ class RequestListener(Generic[Request]):
         self._open[sender.tag] += 1
         self._jobs.start(finish())
 
-    def _answer(self, document: dict[str, Any] | Answer) -> Answer:
-        return document if isinstance(document, Answer) else Answer(embed(document))
+    def _answer(self, outcome: WriteOutcome | Answer) -> Answer:
+        return outcome if isinstance(outcome, Answer) else Answer(embed(outcome))
 
     def _refusal(self, sender: Identity, error: Exception) -> Answer:
         refusals = self._runtime.refusals

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, Protocol, overload
 
-from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Subscribed
 from meshfold.mesh.member.runtime import Runtime
@@ -102,11 +102,18 @@ class Responder:
         subject = self._runtime.subjects.voter_queries(self._runtime.identity.tag)
         return await self._runtime.transport.subscribe(subject, self._listener.take)
 
+    def _decode(self, call: Call[RequestT, Any], query: Query, sender: Identity) -> RequestT:
+        try:
+            return call.decode_request(query.args)
+        except FrameRejected as error:
+            self._runtime.refusals.reject(error.reason, f"a question of {sender.name}")
+            raise
+
     async def _work(self, sender: Identity, query: Query) -> Answer:
         refusals = self._runtime.refusals
         try:
             served = self._find(query.command)
-            answer = await served.handler(sender, served.call.decode_request(query.args))
+            answer = await served.handler(sender, self._decode(served.call, query, sender))
         except MeshfoldError as error:
             # An unknown command is text of any length that the sender chose: it is not logged.
             refusals.on_query(sender, query.command if query.command in self._served else "?", error)

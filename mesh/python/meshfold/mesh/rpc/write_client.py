@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from binascii import a2b_base64
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
+import msgspec
 from msgspec import structs
 
 from meshfold.consensus import Token
@@ -17,8 +17,8 @@ from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, W
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import untyped
 from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
+from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import Identity
@@ -31,7 +31,7 @@ OWNER_SHARE: Final = 0.8
 LOOK_S: Final = 0.02
 
 T = TypeVar("T")
-State = Literal["taken", "acknowledged", "refused", "reported"]
+_OUTCOME: Final = msgspec.json.Decoder(WriteOutcome)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class WriteAnswer(Generic[T]):
     write: str
     #: name of the node that accepted it
     owner: str
-    state: State
+    state: WriteState
     #: the value that the device reported because of the request; None if there was none in time, or of another schema
     value: T | None = None
 
@@ -123,7 +123,7 @@ class WriteClient:
         server = self._write_servers.get(r.address)
         if server is not None and not server.closed and node in (None, runtime.identity.name):
             outcome = server.take(runtime.identity, write)
-            return _read(r, outcome if isinstance(outcome, dict) else await outcome, runtime.identity)
+            return _read(r, outcome if isinstance(outcome, WriteOutcome) else await outcome, runtime.identity)
         runtime.require(Action.WRITE_REQUEST, r)
         self._seek_owner(r.addr)
         owners = self._owners(r, node)
@@ -142,7 +142,7 @@ class WriteClient:
             )
         subject = runtime.subjects.route("w", r.addr)
         document = await self._requester.send(owners[0], write, subject, timeout_s)
-        return _read(r, untyped("write").decode_answer(document, owners[0].name), owners[0])
+        return _read(r, _decode(document, owners[0]), owners[0])
 
     async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
         """Return the owners, after all earlier requests for the route have got them."""
@@ -194,11 +194,13 @@ def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
     )
 
 
-def _read(r: Route[T], document: dict[str, Any], owner: Identity) -> WriteAnswer[T]:
+def _decode(document: msgspec.Raw, owner: Identity) -> WriteOutcome:
     try:
-        state = document["state"]
-        write = str(document["write"])
-        raw = a2b_base64(document["value"]) if "value" in document else None
-    except (KeyError, TypeError, ValueError):
+        return _OUTCOME.decode(document)
+    except (ValueError, RecursionError):
         raise FrameRejected("format", f"{owner.name} answers a request with what is none") from None
-    return WriteAnswer(write, owner.name, state, None if raw is None else r.schema.decode(raw))
+
+
+def _read(r: Route[T], outcome: WriteOutcome, owner: Identity) -> WriteAnswer[T]:
+    value = None if outcome.value is None else r.schema.decode(outcome.value)
+    return WriteAnswer(outcome.write, owner.name, outcome.state, value)

@@ -31,6 +31,7 @@ from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Write
+from meshfold.mesh.protocol.writes import WriteOutcome
 from meshfold.mesh.rpc.device_replies import DeviceReplies
 from meshfold.mesh.rpc.request_listener import Outcome, RequestListener
 from meshfold.mesh.transport.broker.jwt import RESPONSE_S
@@ -105,7 +106,7 @@ class WriteServer:
             self._runtime.refusals.reject("route", message.subject)
 
     def take(self, writer: Identity, write: Write) -> Outcome:
-        """Publish the value on the local route and return the answer's document, or what must be awaited for it.
+        """Publish the value on the local route and return the outcome, or what must be awaited for it.
 
         :raises GrantDenied: if the writer holds no WRITE_REQUEST on the route
         :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that the writer did not win
@@ -128,7 +129,7 @@ class WriteServer:
         self._taken += 1
         return device.outcome(event) or device.wait(event, min(write.wait_s, WAIT_S_MAX))
 
-    async def _take_in_turn(self, writer: Identity, write: Write) -> dict[str, Any]:
+    async def _take_in_turn(self, writer: Identity, write: Write) -> WriteOutcome:
         device = self._device
         try:
             async with self._publishing:

@@ -19,6 +19,7 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
@@ -97,7 +98,7 @@ class DurableLog:
         """
         await self._runtime.wait_for_login()
         if route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens):
-            await self._voters.ask("key_declare", {"route": route.address}, ASK_S)
+            await self._voters.ask(KEY_DECLARE, DeclareShreddable(route.address))
         query = {
             "route": route.address,
             "contract": contract,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -15,6 +15,16 @@ from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite, I
 from meshfold.mesh.member.enrolment.join_server import JoinServer
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.members import (
+    INVITE_LIST,
+    INVITE_PUT,
+    INVITE_WITHDRAW,
+    InviteList,
+    InviteRow,
+    PutInvite,
+    WithdrawInvite,
+)
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.voter.control import Control
@@ -53,9 +63,9 @@ class Admissions:
             registry=self,
             reject=runtime.refusals.reject,
         )
-        handlers.answers("invite_put", self.put)
-        handlers.answers("invite_ls", self.listing)
-        handlers.answers("invite_withdraw", self.withdraw)
+        handlers.serve(INVITE_PUT, self.put)
+        handlers.serve(INVITE_LIST, self.listing)
+        handlers.serve(INVITE_WITHDRAW, self.withdraw)
 
     async def upload_all(self) -> None:
         """Copy to the log what was made or withdrawn in this voter's folder."""
@@ -71,8 +81,8 @@ class Admissions:
         if invite is not None and invite.token.expires_ms + KEPT_MS >= self._runtime.clock.now_ms():
             if withdrawn is not None:
                 invite.admissions.clear()
-            args = {"invite": msgspec.msgpack.encode(invite).hex(), "withdrawn": withdrawn is not None}
-            await self._voter_client.ask("invite_put", args, ASK_S)
+            request = PutInvite(msgspec.msgpack.encode(invite), withdrawn=withdrawn is not None)
+            await self._voter_client.ask(INVITE_PUT, request, ASK_S)
 
     async def find(self, token_id: bytes) -> Invite | None:
         """Return the invite of a token with all its uses, or None.
@@ -105,35 +115,35 @@ class Admissions:
         """Return the identity records of the voters, and their list."""
         return tuple(one.raw for one in self._runtime.voters), self._runtime.known_voters.state()
 
-    async def put(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def put(self, sender: Identity, request: PutInvite) -> Nothing:
         """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""
         if sender.tag not in self._runtime.known_voters.replicas:
             require_admin(self._runtime.book, sender, "invite nodes")
-        invite = msgspec.msgpack.decode(bytes.fromhex(args["invite"]), type=Invite)
-        if args.get("withdrawn"):
+        invite = msgspec.msgpack.decode(request.invite, type=Invite)
+        if request.withdrawn:
             await self.invites.withdraw(invite)
         else:
-            self._check_proof(sender, args)
+            self._check_proof(sender, request)
             await self.invites.add(invite)
-        return {}
+        return NOTHING
 
-    def _check_proof(self, sender: Identity, args: dict[str, Any]) -> None:
+    def _check_proof(self, sender: Identity, request: PutInvite) -> None:
         """Return if an invite comes from a voter or its folder. An administrator without an issuer may not make tokens."""
-        expected = self._files.proof(bytes.fromhex(args["invite"]))
-        if not hmac.compare_digest(bytes.fromhex(args.get("proof", "")), expected):
+        expected = self._files.proof(request.invite)
+        if not hmac.compare_digest(request.proof, expected):
             self._runtime.require_voter(sender)
 
-    async def listing(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def listing(self, sender: Identity, request: Nothing) -> InviteList:
         """Answer `invite_ls`: the tokens, without their secrets."""
         require_admin(self._runtime.book, sender, "list tokens")
-        return {"invites": [describe(one, self._runtime.clock.now_ms()) for one in self.invites.all()]}
+        return InviteList([describe(invite, self._runtime.clock.now_ms()) for invite in self.invites.all()])
 
-    async def withdraw(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def withdraw(self, sender: Identity, request: WithdrawInvite) -> InviteRow:
         """Answer `invite_withdraw`: withdraw the token whose id begins so.
 
         :raises ConfigError: if no token matches, or several do
         """
         require_admin(self._runtime.book, sender, "withdraw tokens")
-        invite = named(self.invites.all(), str(args.get("id", "")))
+        invite = named(self.invites.all(), request.id)
         await self.invites.withdraw(invite)
         return describe(invite, self._runtime.clock.now_ms())

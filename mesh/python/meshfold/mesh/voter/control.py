@@ -7,6 +7,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+import msgspec
+
 from meshfold.consensus import Elections, RaftLog
 from meshfold.core.errors import ConfigError, NoQuorum, NotLeader, WiringError
 from meshfold.core.model.registry import Action
@@ -14,8 +16,10 @@ from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
+from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT, untyped
+from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handler, Responder
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
@@ -61,9 +65,9 @@ class Control:
         self.renewal = CredentialRenewal(runtime, log, authority)
         self.signing = signing
         self._raft = raft
-        responder.answers("group_leader", self.group_leader)
-        responder.answers("group_step_down", self.group_step_down)
-        responder.answers("raft_channel", self.raft_channel)
+        responder.serve(GROUP_LEADER, self.group_leader)
+        responder.serve(GROUP_STEP_DOWN, self.group_step_down)
+        responder.serve(RAFT_CHANNEL, self.raft_channel)
 
     @classmethod
     async def open(
@@ -131,38 +135,36 @@ class Control:
             return [self.status(), *await self._elections.groups()]
         return [self.status() | {"without_elections": True}]
 
-    async def raft_channel(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def raft_channel(self, sender: Identity, request: Nothing) -> Nothing:
         """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""
         self._runtime.require_voter(sender)
-        return {}
+        return NOTHING
 
-    async def group_leader(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def group_leader(self, sender: Identity, request: GroupName) -> GroupRow:
         """Answer `group_leader`: who leads the control log, or an election.
 
         :raises GrantDenied: if the sender holds no grant
         """
-        group = str(args.get("group", ""))
-        if group != GROUP:
-            return election_row(group, await self._elections.current(sender, {"name": group}))
+        if request.name != GROUP:
+            return election_row(request.name, await self._elections.current(sender, request))
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "see who leads")
         # Only the leader can read the log, so the read proves that this voter still leads.
         await self.log.get("policy")
-        return self.status()
+        return msgspec.convert(self.status(), GroupRow)
 
-    async def group_step_down(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def group_step_down(self, sender: Identity, request: StepDown) -> GroupRow:
         """Answer `group_step_down`: make the leader of the control log or of an election step down. Returns who that was.
 
         :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
         :raises WiringError: for the control log if it has one voter
         :raises NoQuorum: if no other voter took over in time
         """
-        group = str(args.get("group", ""))
-        if group != GROUP:
-            return election_row(group, await self._elections.step_down(sender, {"name": group}))
+        if request.name != GROUP:
+            return election_row(request.name, await self._elections.step_down(sender, request.name))
         require_admin(self._runtime.book, sender, "make a voter step down")
         if len(self._runtime.voters) > 1:
-            before = self.status()
+            before = msgspec.convert(self.status(), GroupRow)
             await self._hand_over()
             return before
         raise WiringError(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from meshfold.core.errors import (
     FrameRejected,
@@ -30,7 +30,39 @@ from meshfold.mesh.member.authorization import (
 )
 from meshfold.mesh.member.enrolment.link_grants import is_link_grant
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import possession_request
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.credentials import (
+    CHALLENGE,
+    GRANTED,
+    KEYS,
+    KEYS_OF,
+    Challenge,
+    FetchKeys,
+    KeyDelivery,
+    KeysOf,
+    MemberKeys,
+    Possession,
+)
+from meshfold.mesh.protocol.grants import (
+    GRANT_ISSUE,
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_SHOW,
+    CapabilityRow,
+    GrantDetails,
+    GrantIssued,
+    GrantLink,
+    GrantList,
+    GrantRevocation,
+    GrantRow,
+    IssueGrant,
+    LinkCapability,
+    Opens,
+    RevokeGrant,
+    ShowGrant,
+)
+from meshfold.mesh.protocol.members import MEMBER, MemberIdentity, MemberName
+from meshfold.mesh.protocol.policy import Signed
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers, Responder
 from meshfold.mesh.voter.control import Control
@@ -48,8 +80,6 @@ __all__ = ("GrantHandlers",)
 GRANTS_MAX: Final = 65_536
 #: Expired grants that are deleted at once.
 DELETED_MAX: Final = 1024
-#: How long the holder of a new grant is asked to fetch it, in seconds. If it does not answer, it finds out later.
-NOTIFY_S: Final = 1.0
 
 
 class GrantHandlers:
@@ -75,36 +105,37 @@ class GrantHandlers:
         self.revoking = asyncio.Lock()
         self._challenges = Challenges(runtime.context.cluster, runtime.keys.node_pub)
         # Every voter answers `challenge`, because a proof of possession is made for one voter.
-        responder.answers("challenge", self.challenge)
-        handlers.answers("keys", self.keys)
-        handlers.answers("keys_of", self.keys_of)
-        handlers.answers("grants", self.listing)
-        handlers.answers("grant_show", self.show)
-        handlers.answers("grant_issue", self.issue)
-        handlers.answers("grant_revoke", self.revoke)
-        handlers.answers("member", self.member)
+        responder.serve(CHALLENGE, self.challenge)
+        handlers.serve(KEYS, self.keys)
+        handlers.serve(KEYS_OF, self.keys_of)
+        handlers.serve(GRANT_LIST, self.listing)
+        handlers.serve(GRANT_SHOW, self.show)
+        handlers.serve(GRANT_ISSUE, self.issue)
+        handlers.serve(GRANT_REVOKE, self.revoke)
+        handlers.serve(MEMBER, self.member)
 
     # -- members and their keys --
 
-    async def challenge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def challenge(self, sender: Identity, request: Nothing) -> Challenge:
         """Answer `challenge`: the challenge that a proof of possession for this voter has to sign."""
-        return {"challenge": self._challenges.issue(sender.node_pub, self._runtime.clock.mono_ms()).hex()}
+        return Challenge(self._challenges.issue(sender.node_pub, self._runtime.clock.mono_ms()))
 
-    def _check_possession(self, sender: Identity, args: dict[str, Any]) -> None:
+    def _check_possession(self, sender: Identity, request: FetchKeys) -> None:
         """Return if the sender proves that it holds the key of its grants."""
         if self._runtime.is_ours(sender):
             return
+        possession = request.possession or Possession(b"", b"", b"")
         self._challenges.check(
-            bytes.fromhex(str(args.get("pop", ""))),
+            possession.signature,
             subject_pub=sender.node_pub,
-            verb="keys",
-            request=possession_request(args),
-            challenge=bytes.fromhex(str(args.get("challenge", ""))),
-            incarnation=bytes.fromhex(str(args.get("incarnation", ""))),
+            verb=KEYS.name,
+            request=request.signed_part(),
+            challenge=possession.challenge,
+            incarnation=possession.incarnation,
             now_ms=self._runtime.clock.mono_ms(),
         )
 
-    async def keys(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def keys(self, sender: Identity, request: FetchKeys) -> MemberKeys:
         """Answer `keys`: register the member, check its grants, and send the keys and credentials that it is entitled to.
 
         :raises ConfigError: if another member has its name
@@ -113,7 +144,7 @@ class GrantHandlers:
         """
         runtime = self._runtime
         known = {grant.raw: grant for grant in self._book.grants_of(sender.tag)}
-        grants = [known.get(raw) or Grant.parse(raw) for raw in map(bytes.fromhex, args.get("grants", []))]
+        grants = [known.get(raw) or Grant.parse(raw) for raw in request.grants]
         refused = ""
         for grant in grants:
             try:
@@ -121,15 +152,13 @@ class GrantHandlers:
             except FrameRejected as error:
                 refused = str(error)
         # A member without a grant is registered, too: its name is taken from now on.
-        self._check_possession(sender, args)
+        self._check_possession(sender, request)
         await self._members.note(sender)
         valid = await self._valid_grants(sender)
         if not valid and not self._renewal.renewable(sender.node_pub):
             raise self._no_grant(sender, grants, refused)
         sender = runtime.directory.lookup(sender.tag) or sender
-        renewed = self._renewal.renew(
-            sender, valid, self._store.record.grace_ms, login=bool(args.get("login"))
-        )
+        renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
         if renewed.identity:
             sender = runtime.directory.admit(renewed.identity)
         await self.note_renewable(renewed.grants)
@@ -144,20 +173,20 @@ class GrantHandlers:
                 action="",
                 route="",
             )
-        return {
-            "packet": self._store.packet_for(sender, valid).hex(),
-            "policy": self._store.record.encode().hex(),
-            "nonce": str(args.get("nonce", "")),
-            "grants": [grant.raw.hex() for grant in valid],
-            "voter_state": runtime.known_voters.state().encode().hex(),
-            "login": renewed.login,
+        return MemberKeys(
+            packet=self._store.packet_for(sender, valid),
+            policy=self._store.record.encode(),
+            voter_state=runtime.known_voters.state().encode(),
+            nonce=request.nonce,
+            grants=[grant.raw for grant in valid],
+            login=renewed.login,
             # Also without a renewal: the answer with the last one may have been lost.
-            "identity": sender.raw.hex(),
-            "narrow": renewed.narrow,
-            "voters": [(runtime.directory.lookup(one.tag) or one).raw.hex() for one in runtime.voters],
-        }
+            identity=sender.raw,
+            narrow=renewed.narrow,
+            voters=[(runtime.directory.lookup(voter.tag) or voter).raw for voter in runtime.voters],
+        )
 
-    async def keys_of(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
         """Answer `keys_of`: the policy and the key packet of another member, which the sender passes on and cannot open.
 
         :raises GrantDenied: if one of the two holds no valid grant
@@ -165,16 +194,17 @@ class GrantHandlers:
         runtime = self._runtime
         if not self._book.grants_of(sender.tag):
             raise self._no_grant(sender, [], "")
-        member = runtime.directory.admit(bytes.fromhex(args["identity"]))
-        if args["wrap"]:
-            runtime.directory.take_wrap(member.tag, bytes.fromhex(args["wrap"]))
-        if not (valid := await self._valid_grants(member)) or member.tag in runtime.opener.starts.fenced:
+        member = runtime.directory.admit(request.identity)
+        if request.wrap:
+            runtime.directory.take_wrap(member.tag, request.wrap)
+        valid = await self._valid_grants(member)
+        if not valid or member.tag in runtime.opener.starts.fenced:
             raise self._no_grant(member, [], "")
-        return {
-            "packet": self._store.packet_for(runtime.directory.lookup(member.tag) or member, valid).hex(),
-            "policy": self._store.record.encode().hex(),
-            "voter_state": runtime.known_voters.state().encode().hex(),
-        }
+        return KeyDelivery(
+            packet=self._store.packet_for(runtime.directory.lookup(member.tag) or member, valid),
+            policy=self._store.record.encode(),
+            voter_state=runtime.known_voters.state().encode(),
+        )
 
     def _no_grant(self, sender: Identity, grants: list[Grant], refused: str) -> GrantDenied | GrantRevoked:
         revoked = self._book.policy.revoked
@@ -200,11 +230,11 @@ class GrantHandlers:
             await self._note(grant)
         return self._store.grants_with_keys(sender.tag)
 
-    async def member(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:
         """Answer `member`: the identity of the member with a name; empty if there is none."""
         require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
-        identity = self._members.by_name(str(args.get("name", "")))
-        return {"identity": identity.raw.hex() if identity is not None else ""}
+        identity = self._members.by_name(request.name)
+        return MemberIdentity(b"" if identity is None else identity.raw)
 
     # -- writing grants --
 
@@ -241,47 +271,46 @@ class GrantHandlers:
                 await self._log.delete(prefix + name)
         return bool(expired)
 
-    async def issue(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def issue(self, sender: Identity, request: IssueGrant) -> Signed[GrantIssued]:
         """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
-        grant = Grant.parse(bytes.fromhex(args.get("grant", "")))
+        grant = Grant.parse(request.grant)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
         self._book.add(grant, self._runtime.clock.now_ms())
-        if args.get("fresh"):
-            for path in sorted({path_of(one.pattern) for one in grant.capabilities}):
+        if request.fresh:
+            for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
                 await self._store.rotate(path, lead_ms=0)
         await self._note(grant)
-        answer = {
-            "id": grant.hash.hex(),
-            "policy_epoch": self._store.record.policy_epoch,
-            "policy": self._store.record.encode().hex(),
-            "opens": [self._opens(one.pattern) for one in grant.capabilities if one.actions & KEYED],
-        }
+        record = self._store.record
+        opens = [
+            self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
+        ]
         await self.notify(grant.tag)
-        return answer
+        return Signed(
+            GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms), record.encode()
+        )
 
     async def notify(self, tag: bytes) -> None:
         """Have a node whose grants have changed fetch them and a new login, if it is alive."""
         directory = self._runtime.directory
         holder = directory.lookup(tag)
         if holder is not None and self._runtime.is_ours(holder):
-            await self._responder.answer_self("granted", {})
+            await self._responder.answer_self(GRANTED, NOTHING)
         elif holder is not None and directory.alive(tag):
             with contextlib.suppress(MeshfoldError):
-                await self._requester.ask(holder, "granted", {}, NOTIFY_S)
+                await self._requester.ask(holder, GRANTED, NOTHING)
 
-    def _opens(self, pattern: str) -> dict[str, Any]:
+    def _opens(self, pattern: str) -> Opens:
         """Which past events a grant of this pattern opens: those since the current epoch of its key tree node began."""
-        line = self._store.record.epochs.timeline(path_of(pattern))
-        return {"pattern": pattern, "since_ms": line[-1][0], "epochs": list(line[-1][1])}
+        since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
+        return Opens(pattern, since_ms, list(epochs))
 
-    async def revoke(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def revoke(self, sender: Identity, request: RevokeGrant) -> Signed[GrantRevocation]:
         """Answer `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
-        item = str(args.get("id", ""))
-        saved = await self._log.get(f"{GRANTS}{item}")
+        saved = await self._log.get(f"{GRANTS}{request.id}")
         if saved is None:
             require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
             raise GrantDenied(
-                f"no grant {item[:16]} is known",
+                f"no grant {request.id[:16]} is known",
                 fix="`meshfold grant ls` lists them",
                 action="",
                 route="",
@@ -300,7 +329,7 @@ class GrantHandlers:
         # The policy drops a revocation when the grant has expired. Without a mark it is not renewed after that.
         for revoked in {grant.hash, *replaced}:
             await self._log.delete(f"{RENEWABLE}{revoked.hex()}")
-        return {"id": item, "policy_epoch": record.policy_epoch, "policy": record.encode().hex()}
+        return Signed(GrantRevocation(request.id, record.policy_epoch), record.encode())
 
     def _renewals(self, grant: Grant) -> list[bytes]:
         """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""
@@ -334,66 +363,58 @@ class GrantHandlers:
             and self._may_see(sender, grant := Grant.parse(saved.value))
         }
 
-    async def listing(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def listing(self, sender: Identity, request: Nothing) -> GrantList:
         """Answer `grants`: the grants that the sender may see."""
-        return {
-            "grants": [
-                {
-                    "id": name,
-                    "subject": self._name_of(grant.subject_pub),
-                    "capabilities": [_capability(one) for one in grant.capabilities],
-                    "not_before_ms": grant.not_before_ms,
-                    "not_after_ms": grant.not_after_ms,
-                    "revoked": self._is_revoked(grant),
-                }
-                for name, grant in (await self._visible(sender, "")).items()
-            ]
-        }
+        visible = await self._visible(sender, "")
+        return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
 
-    async def show(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    def _row(self, grant_id: str, grant: Grant) -> GrantRow:
+        return GrantRow(
+            id=grant_id,
+            subject=self._name_of(grant.subject_pub),
+            capabilities=[
+                CapabilityRow(capability.actions.name or "", capability.pattern)
+                for capability in grant.capabilities
+            ],
+            not_before_ms=grant.not_before_ms,
+            not_after_ms=grant.not_after_ms,
+            revoked=self._is_revoked(grant),
+        )
+
+    async def show(self, sender: Identity, request: ShowGrant) -> GrantDetails:
         """Answer `grant_show`: one grant with its links.
 
         :raises WiringError: if no grant matches, or several do
         """
-        wanted = str(args.get("id", ""))
-        found = await self._visible(sender, wanted)
-        if len(found) != 1:
+        matches = await self._visible(sender, request.id)
+        if len(matches) != 1:
             raise WiringError(
-                f"{wanted!r} names {len(found)} grants", fix="`meshfold grant ls` lists them", item=wanted
+                f"{request.id!r} names {len(matches)} grants",
+                fix="`meshfold grant ls` lists them",
+                item=request.id,
             )
-        ((name, grant),) = found.items()
-        return {
-            "id": name,
-            "revoked": self._is_revoked(grant),
-            "links": [self._link(one) for one in grant.links],
-        }
+        grant_id, grant = matches.popitem()
+        return GrantDetails(grant_id, self._is_revoked(grant), [self._link(link) for link in grant.links])
 
     def _is_revoked(self, grant: Grant) -> bool:
         return is_revoked(grant, self._store.record.revoked)
 
-    def _link(self, link: Link) -> dict[str, Any]:
-        return {
-            "issuer": self._name_of(link.issuer_pub),
-            "subject": self._name_of(link.subject_pub),
-            "not_before_ms": link.not_before_ms,
-            "not_after_ms": link.not_after_ms,
-            "policy_epoch": link.policy_epoch,
-            "depth_left": link.depth_left,
-            "capabilities": [
-                _capability(one)
-                | {
-                    "caveats": [
-                        f"{caveat.kind.name} {'..'.join(map(str, caveat.values))}" for caveat in one.caveats
-                    ]
-                }
-                for one in link.capabilities
-            ],
-        }
+    def _link(self, link: Link) -> GrantLink:
+        return GrantLink(
+            issuer=self._name_of(link.issuer_pub),
+            subject=self._name_of(link.subject_pub),
+            not_before_ms=link.not_before_ms,
+            not_after_ms=link.not_after_ms,
+            policy_epoch=link.policy_epoch,
+            depth_left=link.depth_left,
+            capabilities=[_with_caveats(capability) for capability in link.capabilities],
+        )
 
     def _name_of(self, node_pub: bytes) -> str:
         identity = self._runtime.directory.lookup(tag_of(node_pub))
         return identity.name if identity is not None else node_pub.hex()[:16]
 
 
-def _capability(capability: Capability) -> dict[str, Any]:
-    return {"actions": capability.actions.name or "", "pattern": capability.pattern}
+def _with_caveats(capability: Capability) -> LinkCapability:
+    caveats = [f"{caveat.kind.name} {'..'.join(map(str, caveat.values))}" for caveat in capability.caveats]
+    return LinkCapability(capability.actions.name or "", capability.pattern, caveats)

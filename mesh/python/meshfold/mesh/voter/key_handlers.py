@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final
+import re
+from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
@@ -25,6 +26,23 @@ from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.route_claims import parse_address
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.credentials import SHREDDED, ShreddedEpoch
+from meshfold.mesh.protocol.keys import (
+    KEY_DECLARE,
+    KEY_LIST,
+    KEY_ROTATE,
+    KEY_SHRED,
+    DeclareShreddable,
+    EpochList,
+    EpochRow,
+    RotateKey,
+    Rotation,
+    Shredding,
+    ShredKey,
+)
+from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopy
+from meshfold.mesh.protocol.policy import Signed
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
@@ -36,7 +54,7 @@ from meshfold.security.policy_keeper import HEARTBEAT_MS
 
 __all__ = ("KeyHandlers",)
 
-#: How long a grantee is asked whether it has erased an epoch: timeout of one query in seconds, and number of queries.
+#: How long a grantee is asked whether it has erased an epoch: seconds, and number of queries.
 CONFIRM_S: Final = 2.0
 CONFIRM_TRIES: Final = 10
 #: Time between two removals of revocations that have ended.
@@ -62,11 +80,11 @@ class KeyHandlers:
         self._policy_sync = policy_sync
         self._clock_check = clock_check
         self._job: asyncio.Task[None] | None = None
-        handlers.answers("key_ls", self.listing)
-        handlers.answers("key_rotate", self.rotate)
-        handlers.answers("key_shred", self.shred)
-        handlers.answers("key_declare", self.declare)
-        handlers.answers("node_decide", self.decide)
+        handlers.serve(KEY_LIST, self.listing)
+        handlers.serve(KEY_ROTATE, self.rotate)
+        handlers.serve(KEY_SHRED, self.shred)
+        handlers.serve(KEY_DECLARE, self.declare)
+        handlers.serve(NODE_DECIDE, self.decide)
 
     def start(self) -> None:
         """Publish the policy and rotate keys from now on."""
@@ -138,68 +156,61 @@ class KeyHandlers:
         require_admin(self._runtime.book, sender, to, (pattern,))
 
     @staticmethod
-    def _path(args: dict[str, Any]) -> tuple[str, ...]:
-        text = str(args.get("route", ""))
+    def _path(text: str) -> tuple[str, ...]:
         if text.endswith(">"):
             check_pattern(text)
             return path_of(text)
         return parse_address(text).tokens
 
-    async def listing(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def listing(self, sender: Identity, request: Nothing) -> EpochList:
         """Answer `key_ls`: every node of the key tree with its epochs; of shreddable routes also the former ones."""
         self._require_admin(sender, "list key epochs")
         record = self._store.record
         rows = [
-            {
-                "node": ".".join(one.path) + (".>" if len(one.path) < 6 else "") if one.path else ">",
-                "epoch": one.epoch,
-                "epochs": list(one.vector),
-                "since_ms": one.activate_ms,
-                "policy_epoch": one.policy_epoch,
-                "shreddable": one.shreddable,
-                "shredded": one.shredded,
-            }
-            for one in self._store.listed()
+            EpochRow(
+                node=".".join(raised.path if len(raised.path) == 6 else (*raised.path, ">")),
+                epoch=raised.epoch,
+                epochs=list(raised.vector),
+                since_ms=raised.activate_ms,
+                policy_epoch=raised.policy_epoch,
+                shreddable=raised.shreddable,
+                shredded=raised.shredded,
+            )
+            for raised in self._store.listed()
         ]
-        return {"epochs": rows, "policy_epoch": record.policy_epoch, "suite": record.suite}
+        return EpochList(rows, record.policy_epoch, record.suite)
 
-    async def rotate(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def rotate(self, sender: Identity, request: RotateKey) -> Signed[Rotation]:
         """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
-        path = self._path(args)
-        is_prefix = str(args.get("route", "")).endswith(">")
-        self._require_admin(sender, "rotate keys", ".".join((*path, ">") if is_prefix else path))
+        path = self._path(request.route)
+        self._require_admin(
+            sender, "rotate keys", ".".join((*path, ">") if request.route.endswith(">") else path)
+        )
         before = self._store.packets
         record = await self._store.rotate(path)
         last = record.epochs.raises[-1]
-        return {
-            "node": ".".join(last.path) or ">",
-            "epoch": last.epoch,
-            "since_ms": last.activate_ms,
-            "packets": self._store.packets - before,
-            "policy": record.encode().hex(),
-        }
+        rotation = Rotation(
+            ".".join(last.path) or ">", last.epoch, last.activate_ms, self._store.packets - before
+        )
+        return Signed(rotation, record.encode())
 
-    async def declare(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def declare(self, sender: Identity, request: DeclareShreddable) -> Nothing:
         """Answer `key_declare`: the owner of a route makes it shreddable."""
-        address = parse_address(str(args.get("route", "")))
+        address = parse_address(request.route)
         self._runtime.book.require(sender.tag, Action.OWN, address)
         await self._store.declare_shreddable(address)
-        return {}
+        return NOTHING
 
-    async def shred(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def shred(self, sender: Identity, request: ShredKey) -> Signed[Shredding]:
         """Answer `key_shred`: erase an epoch of a shreddable route here and at every grantee. The answer names who confirmed.
 
         :raises WiringError: if the route is not shreddable
         """
         runtime = self._runtime
-        address = parse_address(str(args.get("route", "")))
+        address = parse_address(request.route)
         self._require_admin(sender, "shred keys", address.text)
-        try:
-            epoch = int(args.get("epoch", -1))
-        except (TypeError, ValueError):
-            raise WiringError(f"{args.get('epoch')!r} is not an epoch", item="epoch") from None
-        record = await self._store.shred(address, epoch)
-        name = f"{address.text} {epoch}"
+        record = await self._store.shred(address, request.epoch)
+        name = f"{address.text} {request.epoch}"
         confirmed = [runtime.name] if await self._policy_sync.has_shredded(name) else []
         missing: list[str] = []
         for tag in runtime.book.holders():
@@ -208,13 +219,8 @@ class KeyHandlers:
             identity = runtime.directory.lookup(tag)
             done = identity is not None and await self._confirms(identity, name)
             (confirmed if done else missing).append(runtime.directory.name_of(tag))
-        return {
-            "route": address.short,
-            "epoch": epoch,
-            "confirmed": sorted(set(confirmed)),
-            "unconfirmed": sorted(set(missing)),
-            "policy": record.encode().hex(),
-        }
+        shredding = Shredding(address.short, request.epoch, sorted(set(confirmed)), sorted(set(missing)))
+        return Signed(shredding, record.encode())
 
     async def _confirms(self, grantee: Identity, name: str) -> bool:
         """Ask a grantee until it has erased an epoch. The policy may still be on its way."""
@@ -222,10 +228,10 @@ class KeyHandlers:
             return False
         for _ in range(CONFIRM_TRIES):
             try:
-                answer = await self._requester.ask(grantee, "shredded", {"name": name}, CONFIRM_S)
+                answer = await self._requester.ask(grantee, SHREDDED, ShreddedEpoch(name))
             except MeshfoldError:
                 return False
-            if answer["done"]:
+            if answer.done:
                 return True
             await asyncio.sleep(CONFIRM_S / CONFIRM_TRIES)
         return False
@@ -234,18 +240,18 @@ class KeyHandlers:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
         return any(self._runtime.book.probe(tag, action, address).allowed for action in actions)
 
-    async def decide(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def decide(self, sender: Identity, request: ChooseCopy) -> Signed[RefusedCopy]:
         """Answer `node_decide`: accept one incarnation of a node of which two copies were seen."""
         self._require_admin(sender, "decide between two copies of a node")
-        name = str(args.get("node_name", ""))
+        name = request.node
         identity = self._control.members.by_name(name)
         if identity is None:
             raise WiringError(f"no member named {name!r}", fix="`meshfold node ls` lists them", item=name)
-        incarnation = bytes.fromhex(str(args.get("incarnation", "")))
-        if len(incarnation) != 8:
+        if not re.fullmatch("[0-9a-fA-F]{16}", request.incarnation):
             raise WiringError(
                 "an incarnation has 16 hex digits", fix="`meshfold status` shows them", item="incarnation"
             )
+        incarnation = bytes.fromhex(request.incarnation)
         refused = self._runtime.opener.starts.rival(identity.tag, incarnation)
         if refused is None:
             raise WiringError(
@@ -254,11 +260,7 @@ class KeyHandlers:
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)
-        return {
-            "refused": refused.hex(),
-            "policy_epoch": record.policy_epoch,
-            "policy": record.encode().hex(),
-        }
+        return Signed(RefusedCopy(refused.hex(), record.policy_epoch), record.encode())
 
     async def close(self) -> None:
         """Stop the regular work."""

@@ -8,22 +8,40 @@ Keys of the mesh itself (members, grants, elections) can be read with KEY_ADMIN 
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
 import secrets
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from meshfold.consensus import Command, Op, RaftLog
 from meshfold.consensus.usage import APP_PREFIX, owner_of
 from meshfold.core import Address
-from meshfold.core.errors import FrameRejected, GrantDenied, QueueFull, WiringError
+from meshfold.core.errors import GrantDenied, QueueFull, WiringError
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Change, Versioned
 from meshfold.mesh.member.authorization import administers
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import Nothing
+from meshfold.mesh.protocol.control_log import (
+    LOG_GET,
+    LOG_SNAPSHOT,
+    LOG_SUBMIT,
+    LOG_USAGE,
+    LOG_WATCH,
+    ChangePage,
+    Committed,
+    LogChange,
+    LogCommand,
+    LogItem,
+    LogKey,
+    LogUsage,
+    LogValue,
+    OwnerUsage,
+    ReadSnapshot,
+    SnapshotPage,
+    WatchLog,
+)
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import Identity
@@ -40,20 +58,6 @@ HOLD_S_MAX: Final = 1.0
 #: Snapshots that are read page by page, of all nodes and of one. A new one replaces the oldest, whose reader starts again.
 SNAPSHOTS_MAX: Final = 64
 SNAPSHOTS_EACH_MAX: Final = 4
-
-
-def _bytes(args: dict[str, Any], name: str) -> bytes:
-    try:
-        return base64.b64decode(str(args.get(name, "")), validate=True)
-    except binascii.Error:
-        raise FrameRejected("decode", f"{name} is not base64") from None
-
-
-def _number(args: dict[str, Any], name: str) -> int:
-    number = args.get(name, 0)
-    if not isinstance(number, int) or not 0 <= number < 2**64:
-        raise WiringError(f"{name} is not an index", item=name)
-    return number
 
 
 def _address(owner: str) -> Address:
@@ -77,11 +81,11 @@ class LogHandlers:
         self._held: Counter[bytes] = Counter()
         #: by cursor
         self._snapshots: OrderedDict[str, _Snapshot] = OrderedDict()
-        responder.answers("log_get", self.get)
-        responder.answers("log_submit", self.submit)
-        responder.answers("log_watch", self.watch)
-        responder.answers("log_snapshot", self.snapshot)
-        responder.answers("log_usage", self.usage)
+        responder.serve(LOG_GET, self.get)
+        responder.serve(LOG_SUBMIT, self.submit)
+        responder.serve(LOG_WATCH, self.watch)
+        responder.serve(LOG_SNAPSHOT, self.snapshot)
+        responder.serve(LOG_USAGE, self.usage)
 
     def _require(self, sender: Identity, key: str, action: Action) -> None:
         """Return if the sender may take the action on a key, or on all keys that begin with it.
@@ -115,74 +119,54 @@ class LogHandlers:
                 route=">",
             )
 
-    async def usage(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def usage(self, sender: Identity, request: Nothing) -> LogUsage:
         """Answer `log_usage`: bytes and number of the keys of each owner.
 
         :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
         """
         self._require_admin(sender, "see who takes up how much of the control log")
-        return {
-            "owners": [
-                {"owner": owner, "bytes": size, "keys": keys}
-                for owner, (size, keys) in self._log.state.usage.owners().items()
-            ]
-        }
+        owners = self._log.state.usage.owners()
+        return LogUsage([OwnerUsage(owner, size, keys) for owner, (size, keys) in owners.items()])
 
-    async def get(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def get(self, sender: Identity, request: LogKey) -> LogValue:
         """Answer `log_get`: the current value of a key."""
-        key = str(args.get("key", ""))
-        self._require(sender, key, Action.PAYLOAD_OPEN)
-        found = await self._log.get(key)
-        if found is None:
-            return {"version": 0, "value": ""}
-        return {"version": found.version, "value": base64.b64encode(found.value).decode()}
+        self._require(sender, request.key, Action.PAYLOAD_OPEN)
+        saved = await self._log.get(request.key)
+        return LogValue(b"", 0) if saved is None else LogValue(saved.value, saved.version)
 
-    async def submit(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def submit(self, sender: Identity, request: LogCommand) -> Committed:
         """Answer `log_submit`: commit a change. Its id makes a repeated query harmless."""
-        key = str(args.get("key", ""))
-        value = _bytes(args, "value")
-        number = _bytes(args, "id")
-        try:
-            op = Op[str(args.get("op", ""))]
-        except KeyError:
-            raise WiringError(f"no operation {args.get('op')!r}", item="op") from None
+        op = Op.__members__.get(request.op)
+        if op is None:
+            raise WiringError(f"no operation {request.op[:60]!r}", item="op")
+        key = request.key
         if not (op is Op.DELETE and self._may_delete(sender, key)):
             self._require(sender, key, Action.OWN)
-        check_size("the value", len(value), VALUE_BYTES_MAX, "keep only control state in the log", key)
-        if len(number) != 8:
-            raise WiringError("the id of a command is 8 bytes", item="id")
-        command = Command(op, key, value, _number(args, "version"), sender.tag + number)
-        return {"index": await self._log.submit(command)}
+        check_size(
+            "the value", len(request.value), VALUE_BYTES_MAX, "keep only control state in the log", key
+        )
+        command = Command(op, key, request.value, request.version, sender.tag + request.id)
+        return Committed(await self._log.submit(command))
 
-    async def watch(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def watch(self, sender: Identity, request: WatchLog) -> ChangePage:
         """Answer `log_watch`: the changes after an index. Without any, wait for one for at most `HOLD_S_MAX`."""
-        prefix = str(args.get("prefix", ""))
-        after = _number(args, "after")
-        self._require(sender, prefix, Action.PAYLOAD_OPEN)
-        found, upto = self._page(prefix, after)
-        if not found and self._held.total() < HELD_MAX and self._held[sender.tag] < HELD_EACH_MAX:
+        self._require(sender, request.prefix, Action.PAYLOAD_OPEN)
+        changes, upto = self._page(request.prefix, request.after)
+        if not changes and self._held.total() < HELD_MAX and self._held[sender.tag] < HELD_EACH_MAX:
             self._held[sender.tag] += 1
             try:
                 async with asyncio.timeout(HOLD_S_MAX):
                     # A closed log returns at once, so this would loop without end.
-                    while not found and not self._log.state.ended:
+                    while not changes and not self._log.state.ended:
                         await self._log.state.grown(upto)
-                        found, upto = self._page(prefix, upto)
+                        changes, upto = self._page(request.prefix, upto)
             except TimeoutError:
                 pass
             finally:
                 self._held[sender.tag] -= 1
                 if not self._held[sender.tag]:
                     del self._held[sender.tag]
-        changes = [
-            [
-                change.index,
-                change.key,
-                None if change.value is None else base64.b64encode(change.value).decode(),
-            ]
-            for change in found
-        ]
-        return {"changes": changes, "upto": upto}
+        return ChangePage([LogChange(change.index, change.key, change.value) for change in changes], upto)
 
     def _page(self, prefix: str, after: int) -> tuple[list[Change], int]:
         found, upto = self._log.state.changes(prefix, after, PAGE_ITEMS_MAX)
@@ -193,13 +177,12 @@ class LogHandlers:
                 return found[:at], found[at - 1].index
         return found, upto
 
-    async def snapshot(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def snapshot(self, sender: Identity, request: ReadSnapshot) -> SnapshotPage:
         """Answer `log_snapshot`: one page. All pages of one cursor have the state of one index."""
-        prefix = str(args.get("prefix", ""))
-        cursor = str(args.get("cursor", ""))
+        prefix = request.prefix
         self._require(sender, prefix, Action.PAYLOAD_OPEN)
-        if cursor:
-            known = self._snapshots.pop(cursor, None)
+        if request.cursor:
+            known = self._snapshots.pop(request.cursor, None)
             if known is None or known.reader != sender.tag:
                 raise QueueFull(
                     "this snapshot is not kept any more", fix="read it again", capacity=SNAPSHOTS_MAX
@@ -210,16 +193,16 @@ class LogHandlers:
             # The read proves that this voter still leads. Nothing is awaited between it and the status.
             rest = list((await self._log.snapshot(prefix)).items())
             index = self._log.status().commit
-        page: list[tuple[str, int, str]] = []
+        page: list[LogItem] = []
         size = 0
         while rest and len(page) < PAGE_ITEMS_MAX and (not page or size < PAGE_BYTES_MAX):
-            key, found = rest[0]
-            size += len(key) + len(found.value)
+            key, saved = rest[0]
+            size += len(key) + len(saved.value)
             if page and size > PAGE_BYTES_MAX:
                 break
-            page.append((key, found.version, base64.b64encode(found.value).decode()))
+            page.append(LogItem(key, saved.version, saved.value))
             del rest[0]
-        return {"index": index, "items": page, "cursor": self._keep(sender, index, rest) if rest else ""}
+        return SnapshotPage(index, page, self._keep(sender, index, rest) if rest else "")
 
     def _keep(self, sender: Identity, index: int, rest: list[tuple[str, Versioned]]) -> str:
         own = [cursor for cursor, known in self._snapshots.items() if known.reader == sender.tag]

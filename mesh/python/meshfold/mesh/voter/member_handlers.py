@@ -6,12 +6,24 @@ Retiring revokes the key and every grant of a member. Removing deletes its recor
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+
+from msgspec import structs
 
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import Nothing
+from meshfold.mesh.protocol.members import (
+    MEMBER_LIST,
+    MEMBER_REMOVE,
+    MEMBER_RETIRE,
+    MemberRow,
+    MemberRows,
+    RetiredMember,
+    WhichMember,
+)
+from meshfold.mesh.protocol.policy import Signed
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.member_registry import FORMER, PREFIX
@@ -32,24 +44,24 @@ class MemberHandlers:
         self._revoking = revoking
         self._runtime = runtime
         self._control = control
-        handlers.answers("members", self.members)
-        handlers.answers("member_retire", self.retire)
-        handlers.answers("member_rm", self.remove)
+        handlers.serve(MEMBER_LIST, self.members)
+        handlers.serve(MEMBER_RETIRE, self.retire)
+        handlers.serve(MEMBER_REMOVE, self.remove)
 
-    async def members(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def members(self, sender: Identity, request: Nothing) -> MemberRows:
         """Answer `members`: every member in the log, by name."""
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "list members")
-        found = [self._document(one) for one in await self._control.members.all()]
-        return {"nodes": sorted(found, key=lambda row: (str(row["name"]), str(row["id"])))}
+        rows = [self._row(member) for member in await self._control.members.all()]
+        return MemberRows(sorted(rows, key=lambda row: (row.name, row.id)))
 
-    async def retire(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def retire(self, sender: Identity, request: WhichMember) -> Signed[RetiredMember]:
         """Answer `member_retire`: revoke the key and every grant of a member.
 
         :raises ConfigError: if no member matches, several do, or it is a voter
         """
         require_admin(self._runtime.book, sender, "retire a member")
-        identity = await self._find(str(args.get("node", "")))
+        identity = await self._find(request.node)
         if identity.tag in self._runtime.known_voters.replicas:
             raise ConfigError(
                 f"{identity.name} is a voter",
@@ -63,21 +75,18 @@ class MemberHandlers:
                 grants = await self._grants(identity)
                 await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
         record = store.record
-        return {
-            **self._document(identity),
-            "policy_epoch": record.policy_epoch,
-            "policy": record.encode().hex(),
-        }
+        retired = RetiredMember(**structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch)
+        return Signed(retired, record.encode())
 
-    async def remove(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def remove(self, sender: Identity, request: WhichMember) -> MemberRow:
         """Answer `member_rm`: delete the record of a retired member. Its key stays revoked.
 
         :raises ConfigError: if no member matches, several do, or it is not retired
         """
         require_admin(self._runtime.book, sender, "remove a member")
-        identity = await self._find(str(args.get("node", "")))
-        document = self._document(identity)
-        if not document["retired"]:
+        identity = await self._find(request.node)
+        row = self._row(identity)
+        if not row.retired:
             raise ConfigError(
                 f"{identity.name} is a member",
                 fix=f"first: meshfold node retire {identity.name}",
@@ -85,7 +94,7 @@ class MemberHandlers:
             )
         for prefix in (FORMER, PREFIX):
             await self._control.log.delete(prefix + identity.tag.hex())
-        return document
+        return row
 
     async def _find(self, which: str) -> Identity:
         """Return the member with a name, or with an id that begins so.
@@ -114,17 +123,17 @@ class MemberHandlers:
         revoked = self._control.policy_store.record.revoked
         return [one for one in grants if one.tag == identity.tag and one.hash not in revoked]
 
-    def _document(self, identity: Identity) -> dict[str, Any]:
+    def _row(self, identity: Identity) -> MemberRow:
         runtime = self._runtime
-        own = self._runtime.is_ours(identity)
+        own = runtime.is_ours(identity)
         incarnation = runtime.graph.incarnation if own else runtime.directory.incarnation(identity.tag)
-        return {
-            "name": identity.name,
-            "id": identity.tag.hex(),
-            "roles": list(identity.roles),
-            "alive": own or runtime.directory.alive(identity.tag),
-            "retired": identity.node_pub in self._control.policy_store.record.revoked,
-            "voter": identity.tag in runtime.voters_by_tag,
-            "incarnation": incarnation.hex() if incarnation is not None else None,
-            "not_after_ms": identity.not_after_ms,
-        }
+        return MemberRow(
+            name=identity.name,
+            id=identity.tag.hex(),
+            roles=list(identity.roles),
+            alive=own or runtime.directory.alive(identity.tag),
+            retired=identity.node_pub in self._control.policy_store.record.revoked,
+            voter=identity.tag in runtime.voters_by_tag,
+            incarnation=incarnation.hex() if incarnation is not None else None,
+            not_after_ms=identity.not_after_ms,
+        )

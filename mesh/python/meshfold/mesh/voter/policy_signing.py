@@ -21,23 +21,28 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.policy import (
+    KEYS_PAGE_MAX,
+    POLICY_SIGN,
+    VOTER_KEYS,
+    KeyNames,
+    PolicySignature,
+    SignPolicy,
+    VoterKeys,
+)
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.last_signed import LastSigned, Rank
 from meshfold.mesh.voter.policy_rules import ended_revocations, follows
 from meshfold.mesh.voter.raft_transport import raft_id
-from meshfold.mesh.voter.shared_keys import PAGE_MAX, SharedKeys
+from meshfold.mesh.voter.shared_keys import SharedKeys
 from meshfold.security import Identity, KeyTree, PolicyRecord, voters_hash
 
 __all__ = ("PolicySigning",)
 
-#: Timeout of a query to another voter, in seconds. It may fetch keys meanwhile.
-ASK_S: Final = 3.0
 #: How far ahead a rank may be that another voter claims to have signed. A larger one would use up the epochs of the mesh.
 AHEAD_MAX: Final = 64
-#: Keys in one query.
-NAMES_MAX: Final = 8192
 
 
 class _Signature(NamedTuple):
@@ -71,8 +76,8 @@ class PolicySigning:
         self._fetching = asyncio.Lock()
         #: queries whose signatures are no longer needed
         self._late: set[asyncio.Task[Any]] = set()
-        responder.answers("policy_sign", self.answer_sign)
-        responder.answers("voter_keys", self.answer_keys)
+        responder.serve(POLICY_SIGN, self.answer_sign)
+        responder.serve(VOTER_KEYS, self.answer_keys)
 
     def _others(self) -> list[Identity]:
         runtime = self._runtime
@@ -88,11 +93,7 @@ class PolicySigning:
         """
         noted = self._shared.applied(record.epochs)
         fresh = {name: value for name, value in self._shared.held().items() if noted.get(name) != value}
-        args = {
-            "record": record.encode().hex(),
-            "voter_state": self._runtime.known_voters.state().encode().hex(),
-            "keys": {name: value.hex() for name, value in fresh.items()},
-        }
+        request = SignPolicy(record.encode(), self._runtime.known_voters.state().encode(), fresh)
         own = await self._sign(record)
         if own is None:
             return None, self._last_signed.rank
@@ -100,7 +101,7 @@ class PolicySigning:
         signatures = [own]
         refusals = list[str]()
         floor = Rank(0, 0)
-        pending = {asyncio.create_task(self._ask_signature(one, record, args)) for one in self._others()}
+        pending = {asyncio.create_task(self._ask_signature(one, record, request)) for one in self._others()}
         while pending and 2 * len(signatures) <= voters:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -127,19 +128,18 @@ class PolicySigning:
         )
 
     async def _ask_signature(
-        self, voter: Identity, record: PolicyRecord, args: dict[str, Any]
+        self, voter: Identity, record: PolicyRecord, request: SignPolicy
     ) -> _Signature | Rank | str:
         """The signature of a voter; or the rank that it has signed already; or the reason why there is neither."""
         try:
-            answer = await self._requester.ask(voter, "policy_sign", args, ASK_S)
-            if "signed" in answer:
-                signed = Rank(*map(int, answer["signed"]))
+            answer = await self._requester.ask(voter, POLICY_SIGN, request)
+            if answer.signed is not None:
+                signed = Rank(*answer.signed)
                 ahead = max(signed.policy_epoch - record.policy_epoch, signed.log_index - record.log_index)
                 return signed if ahead <= AHEAD_MAX else f"{voter.name} is too far ahead"
-            signature = bytes.fromhex(str(answer["signature"]))
-            record.check_signature(voter, signature)
-            return _Signature(voter.tag, signature)
-        except (MeshfoldError, ValueError, TypeError, KeyError) as error:
+            record.check_signature(voter, answer.signature)
+            return _Signature(voter.tag, answer.signature)
+        except MeshfoldError as error:
             return f"{voter.name}: {error}"
 
     async def fetch_keys(self, wanted: Mapping[str, bytes]) -> None:
@@ -171,57 +171,45 @@ class PolicySigning:
         # The leader repeats a query that takes long. Two threads must not write the file of the same key.
         async with self._fetching:
             names = sorted(self._shared.missing(wanted))
-            for start in range(0, len(names), PAGE_MAX):
-                page = {"names": names[start : start + PAGE_MAX]}
-                given = (await self._requester.ask(voter, "voter_keys", page, ASK_S)).get("keys")
-                if not isinstance(given, dict):
-                    raise FrameRejected("format", "no keys")
+            for start in range(0, len(names), KEYS_PAGE_MAX):
+                given = await self._requester.ask(
+                    voter, VOTER_KEYS, KeyNames(names[start : start + KEYS_PAGE_MAX])
+                )
                 try:
-                    keys = {str(name): str(key) for name, key in given.items()}
-                    await asyncio.to_thread(self._shared.take, wanted, keys)
+                    await asyncio.to_thread(self._shared.take, wanted, given.keys)
                 except ValueError as error:
                     raise FrameRejected("format", str(error)) from None
 
     # -- answering --
 
-    async def answer_keys(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer_keys(self, sender: Identity, request: KeyNames) -> VoterKeys:
         """Answer `voter_keys`: the keys with these names, as far as they are here.
 
         :raises GrantDenied: if the sender is not a voter
         """
         self._runtime.require_voter(sender)
-        names = args.get("names")
-        if not isinstance(names, list) or len(names) > PAGE_MAX:
-            raise FrameRejected("limit", "names of keys")
-        return {"keys": self._shared.give(map(str, names))}
+        return VoterKeys(self._shared.give(request.names))
 
-    async def answer_sign(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
         """Answer `policy_sign`: our signature, or the rank that we have signed already.
 
         :raises GrantDenied: if the sender is not a voter
         :raises NotLeader: if it does not lead, as far as this voter knows
         :raises FrameRejected: if the record does not follow our log, or its keys cannot be fetched
         """
-        if "voter_state" in args:
-            self._runtime.known_voters.take(VoterState.decode(bytes.fromhex(args["voter_state"])))
+        self._runtime.known_voters.take(VoterState.decode(request.voter_state))
         self._runtime.require_voter(sender)
         if self._log.leader != raft_id(sender.tag):
             raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)
-        try:
-            record = PolicyRecord.parse(bytes.fromhex(str(args.get("record", ""))))
-            keys = {str(name): bytes.fromhex(str(value)) for name, value in dict(args["keys"]).items()}
-        except (ValueError, TypeError, KeyError) as error:
-            raise FrameRejected("format", f"no record to sign: {error}") from None
-        if len(keys) > NAMES_MAX:
-            raise FrameRejected("limit", "names of keys")
+        record = PolicyRecord.parse(request.record)
         known = self._applied()
         self._check_follows(known, record)
-        await self._fetch_new(sender, known, keys)
+        await self._fetch_new(sender, known, request.keys)
         self._check_commitments(known, record)
         signed = await self._sign(record)
         if signed is None:
-            return {"signed": list(self._last_signed.rank)}
-        return {"signature": signed.signature.hex()}
+            return PolicySignature(signed=self._last_signed.rank)
+        return PolicySignature(signed.signature)
 
     def _applied(self) -> PolicyRecord:
         """The record as far as this voter has applied the log. The newest one may be missing."""

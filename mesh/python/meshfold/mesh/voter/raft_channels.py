@@ -15,6 +15,8 @@ from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.security import Identity
@@ -23,8 +25,7 @@ from meshfold.security.channel_table import ROTATE_MS
 
 __all__ = ("RaftChannels",)
 
-#: Timeout of the query, and the pause before the next one to the same voter, in seconds.
-ASK_S: Final = 5.0
+#: Seconds before the same voter is asked again.
 PAUSE_S: Final = 1.0
 
 
@@ -52,7 +53,7 @@ class RaftChannels:
     async def _agree(self, voter: Identity) -> None:
         runtime = self._runtime
         with contextlib.suppress(MeshfoldError):
-            await self._requester.ask(voter, "raft_channel", {}, ASK_S, as_voter=True)
+            await self._requester.ask(voter, RAFT_CHANNEL, NOTHING, as_voter=True)
             if (channel := runtime.channels.to(voter.tag, runtime.clock.mono_ms())) is not None:
                 self._agreed[voter.tag] = channel
         self._agreed = {tag: one for tag, one in self._agreed.items() if tag in runtime.known_voters.replicas}

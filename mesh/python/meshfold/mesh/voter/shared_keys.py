@@ -23,8 +23,6 @@ from meshfold.security.key_store import MEMBERS_KEPT
 __all__ = ("PREFIX", "SharedKeys", "digest_of")
 
 PREFIX: Final = "keys/"
-#: Keys in one query between voters. They fit one message, and are written without delaying an election.
-PAGE_MAX: Final = 32
 
 
 def digest_of(name: str, key: bytes) -> bytes:
@@ -80,18 +78,17 @@ class SharedKeys:
             and not (name.startswith("members/") and int(name.split("/")[1]) < oldest)
         }
 
-    def give(self, names: Iterable[str]) -> dict[str, str]:
-        """The keys with these names in hex, as far as they are in the store."""
+    def give(self, names: Iterable[str]) -> dict[str, bytes]:
+        """The keys with these names, as far as they are in the store."""
         stock = self._store.stock()
-        return {name: stock[name].hex() for name in names if name in stock}
+        return {name: stock[name] for name in names if name in stock}
 
-    def take(self, wanted: Mapping[str, bytes], given: Mapping[str, str]) -> None:
+    def take(self, wanted: Mapping[str, bytes], given: Mapping[str, bytes]) -> None:
         """Store keys from another voter. They are on disk on return.
 
         :raises FrameRejected: with reason `commit` if a key does not match its digest; those before it are stored
         """
-        for name, text in given.items():
-            key = bytes.fromhex(text)
+        for name, key in given.items():
             if wanted.get(name) != digest_of(name, key):
                 raise FrameRejected("commit", f"another key than the log notes: {name[:80]}")
             self._store.adopt(name, key)

@@ -6,69 +6,114 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Final, Literal, NamedTuple
 
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import NOTHING, Record
+from meshfold.mesh.protocol.members import MEMBER, MEMBER_LIST, MEMBER_RETIRE, MemberName, WhichMember
 from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.protocol.voters import (
+    VOTER_APPOINT,
+    VOTER_CHANGE,
+    VOTER_STATE,
+    Appoint,
+    ChangeVoters,
+    Replica,
+)
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.security import Authority, Identity, IssuerCertificate
 from meshfold.security.voter_list import VOTERS_MAX, Voter, VoterList
 
-__all__ = ("VoterAdmin", "list_voters")
+__all__ = ("VoterAdmin", "VoterListing", "VoterRow", "list_voters", "recorded_member")
 
-ASK_S: Final = 5.0
 PAUSE_S: Final = 0.1
 PAUSE_S_MAX: Final = 1.0
 
 
-async def _states(
-    runtime: Runtime, requester: Requester, nodes: Iterable[Identity]
-) -> dict[bytes, dict[str, Any]]:
+class VoterRow(Record, frozen=True):
+    """A voter or learner, with what it says about itself."""
+
+    name: str
+    id: str
+    role: Literal["leader", "follower", "learner"]
+    responds: bool
+    #: the last entry of the control log that it has applied
+    applied: int | None
+    trouble: str
+    issuer_until_ms: int | None
+
+
+class VoterListing(Record, frozen=True):
+    """The voters of a mesh."""
+
+    #: of the signed voter list
+    number: int
+    leader: str | None
+    #: None if this node has no policy
+    grace_s: float | None
+    voters: list[VoterRow]
+
+
+class _State(NamedTuple):
+    replica: Replica
+    certificate: IssuerCertificate | None
+
+
+async def _states(runtime: Runtime, requester: Requester, nodes: Iterable[Identity]) -> dict[bytes, _State]:
     """The answers to `voter_state` by tag, of the nodes that respond."""
-    found: dict[bytes, dict[str, Any]] = {}
+    states: dict[bytes, _State] = {}
 
     async def ask(node: Identity) -> None:
         with contextlib.suppress(MeshfoldError, ValueError):
-            answer = await requester.ask(node, "voter_state", {}, ASK_S)
-            runtime.known_voters.take(VoterState.decode(bytes.fromhex(answer["voter_state"])))
-            raw = bytes.fromhex(answer["certificate"])
-            found[node.tag] = answer | {"certificate": IssuerCertificate.parse(raw) if raw else None}
+            replica = await requester.ask(node, VOTER_STATE, NOTHING)
+            runtime.known_voters.take(VoterState.decode(replica.voter_state))
+            certificate = IssuerCertificate.parse(replica.certificate) if replica.certificate else None
+            states[node.tag] = _State(replica, certificate)
 
     await asyncio.gather(*map(ask, nodes))
-    return found
+    return states
 
 
-async def list_voters(runtime: Runtime, requester: Requester) -> dict[str, Any]:
+def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
+    replica, certificate = state or _State(Replica(b"", b"", applied=None, leads=False, trouble=""), None)
+    return VoterRow(
+        name=node.name,
+        id=node.tag.hex(),
+        role=("leader" if replica.leads else "follower") if votes else "learner",
+        responds=replica.applied is not None,
+        applied=replica.applied,
+        trouble=replica.trouble,
+        issuer_until_ms=certificate.not_after_ms if certificate else None,
+    )
+
+
+async def list_voters(runtime: Runtime, requester: Requester) -> VoterListing:
     """Ask every voter and learner for its state. This needs no majority."""
     known = runtime.known_voters
-    rows = list[dict[str, Any]]()
     states = await _states(runtime, requester, known.replicas.values())
-    for tag, identity in known.replicas.items():
-        state = states.get(tag, {})
-        certificate = state.get("certificate")
-        rows.append(
-            {
-                "name": identity.name,
-                "id": tag.hex(),
-                "role": "learner"
-                if tag not in known.by_tag
-                else "leader"
-                if state.get("leads")
-                else "follower",
-                "responds": state.get("applied") is not None,
-                "applied": state.get("applied"),
-                "trouble": state.get("trouble", ""),
-                "issuer_until_ms": certificate.not_after_ms if certificate else None,
-            }
-        )
-    leader = next((row["name"] for row in rows if row["role"] == "leader"), None)
+    rows = [_row(node, states.get(tag), votes=tag in known.by_tag) for tag, node in known.replicas.items()]
+    leader = next((row.name for row in rows if row.role == "leader"), None)
     record = runtime.policy.record
     grace_s = record.grace_ms / 1000 if record.signatures else None
-    return {"number": known.number, "leader": leader, "grace_s": grace_s, "voters": rows}
+    return VoterListing(known.number, leader, grace_s, rows)
+
+
+async def recorded_member(runtime: Runtime, voter_client: VoterClient, name: str) -> Identity | None:
+    """Return the identity of a member as it was recorded when it joined; None if no member has the name.
+
+    :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
+    """
+    recorded = await voter_client.ask(MEMBER, MemberName(name))
+    if not recorded.identity:
+        return None
+    member = runtime.directory.admit(recorded.identity)
+    if member.name != name:
+        raise FrameRejected("member", f"a voter answers with the identity of {member.name} for {name}")
+    return member
 
 
 class VoterAdmin:
@@ -119,12 +164,12 @@ class VoterAdmin:
         await self._drive(partial(self._retire, old))
 
     async def _retire(self, name: str) -> None:
-        await self._voter_client.ask("member_retire", {"node": name}, ASK_S)
+        await self._voter_client.ask(MEMBER_RETIRE, WhichMember(name))
 
-    async def _ask(self, args: dict[str, Any]) -> str:
-        answer = await self._voter_client.ask("voter_change", args, ASK_S)
-        self._known.take(VoterState.decode(bytes.fromhex(answer["voter_state"])))
-        return str(answer["waiting"])
+    async def _ask(self, request: ChangeVoters) -> str:
+        progress = await self._voter_client.ask(VOTER_CHANGE, request)
+        self._known.take(VoterState.decode(progress.voter_state))
+        return progress.waiting
 
     async def _drive(self, propose: Callable[[], Awaitable[VoterList | None]]) -> None:
         """Submit proposals until there is nothing to propose. That is decided by the signed list, not by a voter's word."""
@@ -134,10 +179,10 @@ class VoterAdmin:
         deadline = loop.time() + self._wait_s
         while True:
             try:
-                await self._ask({})
+                await self._ask(ChangeVoters())
                 if (proposal := await propose()) is None:
                     return
-                waiting = await self._ask({"proposal": proposal.encode().hex()})
+                waiting = await self._ask(ChangeVoters(proposal.encode()))
                 if self._known.number >= proposal.number:
                     continue
             except TRANSIENT as error:
@@ -173,8 +218,8 @@ class VoterAdmin:
     async def _check_known(self, name: str) -> None:
         """Refuse a name that no member has or had, which is probably misspelled."""
         if all(one.name != name for one in self._known.replicas.values()):
-            members = (await self._voter_client.ask("members", {}, ASK_S))["nodes"]
-            if all(row["name"] != name for row in members):
+            members = (await self._voter_client.ask(MEMBER_LIST, NOTHING)).nodes
+            if all(row.name != name for row in members):
                 raise ConfigError(f"no voter named {name!r}", fix="`meshfold voter ls` lists them", item=name)
 
     async def _without(self, name: str) -> VoterList | None:
@@ -202,7 +247,7 @@ class VoterAdmin:
         if known.number != number:
             raise NoQuorum("the voters have changed meanwhile", group=GROUP)
         voters = self._voters()
-        held = state["certificate"]
+        held = state.certificate
         for one in (*voters, *(voter for proposal in known.proposals for voter in proposal.voters)):
             if held is not None and one.certificate.identity_pub == held.identity_pub:
                 # It is a learner already, or runs from the folder of a voter.
@@ -215,28 +260,21 @@ class VoterAdmin:
         proposal = self._propose(
             [*voters, Voter(member, IssuerCertificate.parse(files["issuer/certificate"]))]
         )
-        args = {
-            "voter_state": self._known.state().encode().hex(),
-            "proposal": proposal.encode().hex(),
-            "files": {path: content.hex() for path, content in files.items()},
-        }
-        await self._requester.ask(member, "voter_appoint", args, ASK_S)
+        request = Appoint(self._known.state().encode(), proposal.encode(), files)
+        await self._requester.ask(member, VOTER_APPOINT, request)
         return proposal
 
     async def _member(self, name: str) -> Identity:
-        raw = bytes.fromhex((await self._voter_client.ask("member", {"name": name}, ASK_S))["identity"])
-        if not raw:
+        member = await recorded_member(self._runtime, self._voter_client, name)
+        if member is None:
             raise ConfigError(
                 f"no member named {name!r}",
                 fix=f"invite it with `meshfold invite {name}`, and wait until `meshfold status` lists it",
                 item=name,
             )
-        member = self._runtime.directory.admit(raw)
-        if member.name != name:
-            raise FrameRejected("member", f"a voter answers with the identity of {member.name} for {name}")
         return member
 
-    async def _responding(self, voters: list[Identity]) -> dict[bytes, dict[str, Any]]:
+    async def _responding(self, voters: list[Identity]) -> dict[bytes, _State]:
         """The states of the future voters.
 
         :raises ConfigError: if no majority of them responds

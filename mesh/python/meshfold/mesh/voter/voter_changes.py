@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
@@ -26,7 +26,21 @@ from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.grace import check_grace
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.voter_list_sync import VoterListSync
+from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing
+from meshfold.mesh.protocol.policy import Signed
 from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.protocol.voters import (
+    VOTER_CHANGE,
+    VOTER_GRACE,
+    VOTER_READY,
+    VOTER_SIGN,
+    CatchUp,
+    ChangeVoters,
+    GracePeriod,
+    ListSignature,
+    SetGrace,
+    VoterProgress,
+)
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.control import Control
@@ -38,8 +52,7 @@ from meshfold.security.voter_list import VoterList
 
 __all__ = ("VoterChanges",)
 
-#: Timeout of a query to another voter, and how long that one waits for entries of the log, in seconds.
-ASK_S: Final = 2.0
+#: Seconds that a voter waits for the entries of the log that the leader has applied.
 APPLY_S: Final = 1.0
 
 
@@ -71,12 +84,12 @@ class VoterChanges:
         self._voter_list = voter_list
         self._issuers = issuers
         self._changing = asyncio.Lock()
-        responder.answers("voter_change", self.change)
-        responder.answers("voter_ready", self.ready)
-        responder.answers("voter_sign", self.sign)
-        responder.answers("voter_grace", self.grace)
+        responder.serve(VOTER_CHANGE, self.change)
+        responder.serve(VOTER_READY, self.ready)
+        responder.serve(VOTER_SIGN, self.sign)
+        responder.serve(VOTER_GRACE, self.grace)
 
-    async def change(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def change(self, sender: Identity, request: ChangeVoters) -> VoterProgress:
         """Answer `voter_change`: finish a change that was decided, then take the `proposal` as far as possible, if there is one.
 
         The answer has the voter list, and in `waiting` why the proposal is not in force yet.
@@ -88,11 +101,11 @@ class VoterChanges:
         await self.finish()
         await self._control.policy_store.lead()
         waiting = ""
-        if "proposal" in args:
+        if request.proposal:
             async with self._changing:
-                waiting = await self._decide(VoterList.parse(bytes.fromhex(args["proposal"])))
+                waiting = await self._decide(VoterList.parse(request.proposal))
             await self.finish()
-        return {"waiting": waiting, "voter_state": self._known.state().encode().hex()}
+        return VoterProgress(waiting, self._known.state().encode())
 
     def _check(self, proposal: VoterList) -> None:
         proposal.verify(self._runtime.directory.trust)
@@ -112,7 +125,7 @@ class VoterChanges:
         await self._voter_list.publish()
         added = [one for one in proposal.identities if one.tag not in known.by_tag]
         await self._set_members(log, known.voters, added)
-        ready = [one for one, _ in await self._ask_each(proposal.identities, "voter_ready")]
+        ready = [voter for voter, _ in await self._ask_each(proposal.identities, VOTER_READY)]
         if any(one not in ready for one in added):
             return f"{added[0].name} does not have the log and the keys yet"
         if 2 * len(ready) <= len(proposal.voters):
@@ -173,67 +186,66 @@ class VoterChanges:
             raise _not_yet("Raft is still changing its members") from None
 
     async def _collect(self, decided: VoterList) -> VoterList:
-        for voter, answer in await self._ask_each(self._known.voters, "voter_sign"):
-            with contextlib.suppress(FrameRejected, ValueError):
-                decided = decided.with_signature(voter.node_pub, bytes.fromhex(str(answer.get("signature"))))
+        for voter, answer in await self._ask_each(self._known.voters, VOTER_SIGN):
+            with contextlib.suppress(FrameRejected):
+                decided = decided.with_signature(voter.node_pub, answer.signature)
         if not decided.has_majority:
             raise _not_yet("no majority of the voters signed the new voter list")
         return decided
 
     async def _ask_each(
-        self, voters: Iterable[Identity], command: str
-    ) -> list[tuple[Identity, dict[str, Any]]]:
+        self, voters: Iterable[Identity], call: Call[CatchUp, AnswerT]
+    ) -> list[tuple[Identity, AnswerT]]:
         """Ask voters at once. Return those that answered, with their answers."""
-        args = {"index": self._control.log.state.applied, "voter_state": self._known.state().encode().hex()}
-        answers: list[tuple[Identity, dict[str, Any]]] = []
+        request = CatchUp(self._control.log.state.applied, self._known.state().encode())
+        answers: list[tuple[Identity, AnswerT]] = []
 
         async def ask(voter: Identity) -> None:
             with contextlib.suppress(MeshfoldError):
                 if self._runtime.is_ours(voter):
-                    answers.append((voter, await self._responder.answer_self(command, args)))
+                    answer = await self._responder.answer_self(call, request)
                 else:
-                    answers.append(
-                        (voter, await self._requester.ask(voter, command, args, ASK_S, as_voter=True))
-                    )
+                    answer = await self._requester.ask(voter, call, request, as_voter=True)
+                answers.append((voter, answer))
 
         await asyncio.gather(*map(ask, voters))
         return answers
 
-    async def _follow(self, sender: Identity, args: dict[str, Any]) -> None:
+    async def _follow(self, sender: Identity, request: CatchUp) -> None:
         """Return when this voter has applied the leader's log, and will still know the learners after a restart."""
-        self._known.take(VoterState.decode(bytes.fromhex(args["voter_state"])))
+        self._known.take(VoterState.decode(request.voter_state))
         self._runtime.require_voter(sender)
         state = self._control.log.state
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(state.grown(int(args["index"]) - 1), APPLY_S)
-        if state.applied < int(args["index"]) or state.ended:
+            await asyncio.wait_for(state.grown(request.index - 1), APPLY_S)
+        if state.applied < request.index or state.ended:
             raise _not_yet(f"{self._runtime.name} has not caught up")
         await self._voter_list.save()
 
-    async def ready(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def ready(self, sender: Identity, request: CatchUp) -> Nothing:
         """Answer `voter_ready` when this voter has the log up to an index, and every key that it lists."""
-        await self._follow(sender, args)
+        await self._follow(sender, request)
         await self._control.signing.catch_up()
-        return {}
+        return NOTHING
 
-    async def sign(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def sign(self, sender: Identity, request: CatchUp) -> ListSignature:
         """Answer `voter_sign`: our signature of the list that our own log has as the next one."""
-        await self._follow(sender, args)
+        await self._follow(sender, request)
         saved = self._control.log.state.values.get(NEXT_KEY)
         if saved is None:
             raise _not_yet("no change of the voters is decided")
         decided = VoterList.parse(saved.value)
         self._check(decided)
-        return {"signature": decided.sign(self._runtime.keys).hex()}
+        return ListSignature(decided.sign(self._runtime.keys))
 
-    async def grace(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def grace(self, sender: Identity, request: SetGrace) -> Signed[GracePeriod]:
         """Answer `voter_grace`: set how long routes keep working without a voter.
 
         :raises ConfigError: if the period is too short or too long
         """
         require_admin(self._runtime.book, sender, "set the grace period")
         store = self._control.policy_store
-        grace_ms = check_grace(float(args["seconds"]))
+        grace_ms = check_grace(request.seconds)
         record = await store.change(lambda old: replace(old, grace_ms=grace_ms))
         await store.publish()
-        return {"grace_s": grace_ms / 1000, "policy": record.encode().hex()}
+        return Signed(GracePeriod(grace_ms / 1000), record.encode())

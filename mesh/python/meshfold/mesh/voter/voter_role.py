@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError
@@ -13,6 +13,8 @@ from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.voter_list_sync import VoterListSync
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, Appoint, Replica
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.voter_log import erase_keys, group_folder
 from meshfold.mesh.voter.voter_services import VoterServices
@@ -40,8 +42,8 @@ class VoterRole:
         self._job: asyncio.Task[None] | None = None
         self._trouble = ""
         runtime.known_voters.on_change(self._wake.set)
-        responder.answers("voter_state", self.state)
-        responder.answers("voter_appoint", self.appoint)
+        responder.serve(VOTER_STATE, self.state)
+        responder.serve(VOTER_APPOINT, self.appoint)
 
     @property
     def _is_replica(self) -> bool:
@@ -115,23 +117,21 @@ class VoterRole:
             AuthorityFolder.erase(self._authority_dir)
         erase_keys(runtime.context.state_dir, runtime.identity)
 
-    async def state(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def state(self, sender: Identity, request: Nothing) -> Replica:
         """Answer `voter_state`: this node's issuer, if it has one, and how far its control log is."""
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "see the voters")
         control = self._services.control
         complete = (self._authority_dir / "root.sealed").exists()
-        return {
-            "certificate": (self._authority_dir / "issuer" / "certificate").read_bytes().hex()
-            if complete
-            else "",
-            "voter_state": self._runtime.known_voters.state().encode().hex(),
-            "applied": None if control is None else control.log.state.applied,
-            "leads": control is not None and control.leads,
-            "trouble": self._trouble if control is None else control.log.trouble() or "",
-        }
+        return Replica(
+            certificate=(self._authority_dir / "issuer" / "certificate").read_bytes() if complete else b"",
+            voter_state=self._runtime.known_voters.state().encode(),
+            applied=None if control is None else control.log.state.applied,
+            leads=control is not None and control.leads,
+            trouble=self._trouble if control is None else control.log.trouble() or "",
+        )
 
-    async def appoint(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def appoint(self, sender: Identity, request: Appoint) -> Nothing:
         """Answer `voter_appoint`: store the issuer that a proposed voter list names for this node.
 
         :raises FrameRejected: if the root key did not propose this node with this issuer, or the node is a learner already
@@ -139,17 +139,21 @@ class VoterRole:
         runtime = self._runtime
         known = self._runtime.known_voters
         require_admin(runtime.book, sender, "change the voters")
-        known.take(VoterState.decode(bytes.fromhex(args["voter_state"])))
-        proposal = VoterList.parse(bytes.fromhex(args["proposal"]))
+        known.take(VoterState.decode(request.voter_state))
+        proposal = VoterList.parse(request.proposal)
         proposal.verify(runtime.directory.trust)
-        files = {str(name): bytes.fromhex(content) for name, content in args["files"].items()}
+        files = request.files
         named = [one.certificate.raw for one in proposal.voters if runtime.is_ours(one.identity)]
         async with self._changing:
-            if named != [files["issuer/certificate"]] or proposal.number <= known.number or self._is_replica:
+            if (
+                named != [files.get("issuer/certificate")]
+                or proposal.number <= known.number
+                or self._is_replica
+            ):
                 raise FrameRejected("member", f"the proposal does not appoint {runtime.name}")
             await self._follow()
             await asyncio.to_thread(AuthorityFolder.install, self._authority_dir, files)
-        return {}
+        return NOTHING
 
     async def stop(self) -> None:
         """Stop following the list, and stop the services."""

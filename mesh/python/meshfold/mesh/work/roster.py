@@ -10,14 +10,14 @@ import msgspec
 
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.protocol.elections import WORK_ROSTER, CandidateReport
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.work.placement import place
 
 __all__ = ("Roster", "TaskReport")
 
 #: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
-ASK_S: Final = 1.0
+ASK_S: Final = WORK_ROSTER.timeout_s
 ASK_S_MAX: Final = 8.0
 #: Equal answers in a row before tasks are handed over. A new leader of the voters does not know all candidates at first.
 STABLE_ROUNDS: Final = 3
@@ -36,10 +36,6 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     counters: dict[str, int]
 
 
-class _Answer(msgspec.Struct):
-    reports: dict[str, bytes]
-
-
 class Roster:
     """The last reports of all candidates that declare the same tasks."""
 
@@ -56,13 +52,9 @@ class Roster:
 
     async def exchange(self, own: dict[str, TaskReport], ttl_s: float) -> None:
         """Send our report, and take those of the others. Raises as `VoterClient.ask_once`."""
-        args = {
-            "work": self._tasks[0].work,
-            "ttl_ms": int(ttl_s * 1000),
-            "report": msgspec.msgpack.encode(own),
-        }
+        request = CandidateReport(self._tasks[0].work, int(ttl_s * 1000), msgspec.msgpack.encode(own))
         try:
-            answer = convert(await self._voters.ask_once("work_roster", args, self._ask_s), _Answer)
+            answer = await self._voters.ask_once(WORK_ROSTER, request, self._ask_s)
         except TransportTimeout:
             waited_s = self._ask_s
             self._ask_s = min(2 * self._ask_s, ASK_S_MAX)

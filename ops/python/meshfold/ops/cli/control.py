@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from meshfold.core.errors import ConfigError
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.control_log import LOG_USAGE, LogUsage
 from meshfold.ops.cli.options import Call, on_mesh
-from meshfold.ops.cli.voters import ask_voters
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
 
 __all__ = ("app",)
 
-ASK_S: Final = 5.0
 
 app = typer.Typer(no_args_is_help=True, help="The control log: what applications keep there.")
 Prefix = Annotated[str, typer.Argument(help="the beginning of the keys, such as app/edge/")]
@@ -25,13 +28,13 @@ def usage(call: Call) -> None:
     Example: meshfold control usage
     """
 
-    def lines(found: dict[str, Any]) -> list[str]:
-        rows = sorted(found["owners"], key=lambda row: -row["bytes"])
-        return [f"{row['owner']:<24} {row['bytes']:>12,} bytes in {row['keys']:,} keys" for row in rows] or [
+    def lines(usage: LogUsage) -> list[str]:
+        rows = sorted(usage.owners, key=lambda row: -row.size_bytes)
+        return [f"{row.owner:<24} {row.size_bytes:>12,} bytes in {row.keys:,} keys" for row in rows] or [
             "no application keeps anything there"
         ]
 
-    call.emit(call.run(lambda node: ask_voters(node, "log_usage", timeout_s=ASK_S)), lines)
+    call.emit(call.run(lambda node: node.query(LOG_USAGE, NOTHING)), lines)
 
 
 @app.command()
@@ -41,21 +44,13 @@ def ls(call: Call, prefix: Prefix = "app/") -> None:
 
     Example: meshfold control ls app/edge/
     """
-
-    async def work(node: Any) -> dict[str, Any]:
-        found = await node.control_log.snapshot(prefix)
-        return {
-            "keys": [
-                {"key": key, "bytes": len(saved.value), "version": saved.version}
-                for key, saved in found.items()
-            ]
-        }
-
+    snapshot = call.run(lambda node: node.control_log.snapshot(prefix))
+    rows = [
+        {"key": key, "bytes": len(saved.value), "version": saved.version} for key, saved in snapshot.items()
+    ]
     call.emit(
-        call.run(work),
-        lambda found: [
-            f"{row['key']} {row['bytes']:,} bytes, version {row['version']}" for row in found["keys"]
-        ],
+        {"keys": rows},
+        lambda _: [f"{row['key']} {row['bytes']:,} bytes, version {row['version']}" for row in rows],
     )
 
 
@@ -71,16 +66,16 @@ def rm(
     Example: meshfold control rm app/edge/ --all
     """
 
-    async def work(node: Any) -> dict[str, Any]:
-        keys = [one for one in await node.control_log.snapshot(key) if every or one == key]
+    async def work(node: Node) -> dict[str, list[str]]:
+        keys = [name for name in await node.control_log.snapshot(key) if every or name == key]
         if not keys:
             raise ConfigError(
                 f"the control log has no key {'that begins with ' if every else ''}{key!r}",
                 fix="`meshfold control ls` lists them",
                 item=key,
             )
-        for one in keys:
-            await node.control_log.delete(one)
+        for name in keys:
+            await node.control_log.delete(name)
         return {"deleted": keys}
 
-    call.emit(call.run(work), lambda found: [f"deleted {len(found['deleted'])} keys"])
+    call.emit(call.run(work), lambda document: [f"deleted {len(document['deleted'])} keys"])

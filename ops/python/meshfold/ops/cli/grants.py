@@ -5,18 +5,33 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from meshfold.core import Action, Address, unescape_token
 from meshfold.core.errors import ConfigError, WiringError
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.grants import (
+    GRANT_ISSUE,
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_SHOW,
+    GrantDetails,
+    GrantIssued,
+    GrantRevocation,
+    GrantRow,
+    IssueGrant,
+    RevokeGrant,
+    ShowGrant,
+)
+from meshfold.ops.cli.keys import epochs_of
 from meshfold.ops.cli.options import Call, on_mesh
 from meshfold.ops.cli.support import parse_duration
-from meshfold.ops.cli.voters import ask_voters, change_policy
 
 if TYPE_CHECKING:
+    from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
-    from meshfold.security import Caveat
+    from meshfold.security import Caveat, PolicyRecord
 
 __all__ = (
     "app",
@@ -47,18 +62,15 @@ def ls(call: Call) -> None:
     Example: meshfold grant ls
     """
 
-    def lines(found: dict[str, Any]) -> list[str]:
-        out = []
-        for grant in found["grants"]:
-            caps = grant["capabilities"]
-            more = f" and {len(caps) - 1} more" if len(caps) > 1 else ""
-            state = " REVOKED" if grant["revoked"] else f", {_until(grant['not_after_ms'])}"
-            out.append(
-                f"{grant['id'][:16]} {grant['subject']:<12} {caps[0]['actions']} on {caps[0]['pattern']}{more}{state}"
-            )
-        return out
+    listing = call.run(lambda node: node.query(GRANT_LIST, NOTHING))
+    call.emit(listing, lambda listing: [_grant_line(grant) for grant in listing.grants])
 
-    call.emit(call.run(lambda node: ask_voters(node, "grants")), lines)
+
+def _grant_line(grant: GrantRow) -> str:
+    first, *others = grant.capabilities
+    more = f" and {len(others)} more" if others else ""
+    state = " REVOKED" if grant.revoked else f", {_until(grant.not_after_ms)}"
+    return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {first.pattern}{more}{state}"
 
 
 def _until(end_ms: int) -> str:
@@ -132,7 +144,6 @@ def issue(
     from meshfold.mesh.member.enrolment import AuthorityFolder
     from meshfold.ops.cli.issuer_context import issuing_context
     from meshfold.security import Capability, Caveat, CaveatKind
-    from meshfold.security.key_tree import path_of
 
     actions = _action(action) | (Action.DELEGATE if delegate else Action(0))
     caveats = parse_caveats(caveat or [])
@@ -143,58 +154,47 @@ def issue(
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
     call = replace(call, context=str(chosen.path))
 
-    async def work(node: Any) -> dict[str, Any]:
-        now_ms = node.session.runtime.clock.now_ms()
+    async def work(node: Node) -> GrantIssued:
+        now_ms = node.admin.now_ms()
         limits = caveats
         if fresh:
-            others = (one for one in caveats if one.kind is not CaveatKind.SINCE_MS)
+            others = (limit for limit in caveats if limit.kind is not CaveatKind.SINCE_MS)
             limits = (*others, Caveat(CaveatKind.SINCE_MS, (now_ms,)))
         grant = issuer.issue_grant(
             await key_of(node, chosen, node_name),
             (Capability(actions, text, limits),),
             not_after_ms=now_ms + int(seconds * 1000),
-            policy_epoch=node.session.runtime.policy_epoch,
+            policy_epoch=node.admin.policy.policy_epoch,
             depth_left=delegate,
         )
-        before = node.session.runtime.policy.record.epochs.timeline(path_of(text))[-1][1]
-        issued = await change_policy(
-            node,
-            "grant_issue",
-            {"grant": grant.raw.hex(), "fresh": fresh},
-            lambda found, policy: (
-                found["id"] == grant.hash.hex()
-                and (not fresh or policy.epochs.timeline(path_of(text))[-1][1] > before)
-            ),
-        )
-        return issued | {"not_after_ms": grant.not_after_ms}
+        before = epochs_of(node.admin.policy, text)
 
-    def lines(found: dict[str, Any]) -> list[str]:
+        def done(issued: GrantIssued, policy: PolicyRecord) -> bool:
+            meant = issued.id == grant.hash.hex() and issued.not_after_ms == grant.not_after_ms
+            return meant and (not fresh or epochs_of(policy, text) > before)
+
+        return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh), done)
+
+    def lines(issued: GrantIssued) -> list[str]:
         newest = "" if fresh else ", and the newest value of every key"
         return [
-            f"grant {found['id']}",
-            *(f"it opens {one['pattern']} {since(one['since_ms'])}{newest}" for one in found["opens"]),
-            f"it is valid {_until(found['not_after_ms'])}, and is not renewed (--for sets the time)",
+            f"grant {issued.id}",
+            *(f"it opens {opens.pattern} {since(opens.since_ms)}{newest}" for opens in issued.opens),
+            f"it is valid {_until(issued.not_after_ms)}, and is not renewed (--for sets the time)",
         ]
 
     call.emit(call.run(work), lines)
 
 
-async def key_of(node: Any, chosen: Context, name: str) -> bytes:
+async def key_of(node: Node, chosen: Context, name: str) -> bytes:
     """Return the public key of a member, as recorded when it joined. A node that was enrolled here may not have started yet.
 
     :raises ConfigError: if there is no such node
     :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
     """
-    from meshfold.core.errors import FrameRejected
     from meshfold.mesh.member.enrolment import identity_of
 
-    recorded = bytes.fromhex((await ask_voters(node, "member", {"name": name}))["identity"])
-    if not recorded:
-        return identity_of(chosen, name).node_pub
-    identity = node.session.runtime.directory.admit(recorded)
-    if identity.name != name:
-        raise FrameRejected("member", f"a voter answers with the identity of {identity.name} for {name}")
-    return bytes(identity.node_pub)
+    return (await node.admin.member(name) or identity_of(chosen, name)).node_pub
 
 
 def since(at_ms: int) -> str:
@@ -281,7 +281,7 @@ def attenuate(
     document = {"id": made.hash.hex(), "links": len(made.links), "grant": made.raw.hex()}
     call.emit(
         document,
-        lambda found: [f"grant {found['id']} of {found['links']} links", *([] if out else [found["grant"]])],
+        lambda _: [f"grant {made.hash.hex()} of {len(made.links)} links", *([] if out else [made.raw.hex()])],
     )
 
 
@@ -293,19 +293,19 @@ def show(call: Call, grant_id: Annotated[str, typer.Argument(help="its id, or th
     Example: meshfold grant show 3f2a
     """
 
-    def lines(found: dict[str, Any]) -> list[str]:
-        out = [f"grant {found['id']}{' REVOKED' if found['revoked'] else ''}"]
-        for number, link in enumerate(found["links"], 1):
+    def lines(grant: GrantDetails) -> list[str]:
+        out = [f"grant {grant.id}{' REVOKED' if grant.revoked else ''}"]
+        for number, link in enumerate(grant.links, 1):
             out.append(
-                f"link {number}: {link['issuer']} to {link['subject']}, {link['depth_left']} further links allowed"
+                f"link {number}: {link.issuer} to {link.subject}, {link.depth_left} further links allowed"
             )
             out += [
-                f"  {cap['actions']} on {cap['pattern']}" + "".join(f", {one}" for one in cap["caveats"])
-                for cap in link["capabilities"]
+                ", ".join((f"  {capability.actions} on {capability.pattern}", *capability.caveats))
+                for capability in link.capabilities
             ]
         return out
 
-    call.emit(call.run(lambda node: ask_voters(node, "grant_show", {"id": grant_id})), lines)
+    call.emit(call.run(lambda node: node.query(GRANT_SHOW, ShowGrant(grant_id))), lines)
 
 
 @app.command()
@@ -319,21 +319,20 @@ def revoke(
     """
     call.emit(
         call.run(lambda node: revoke_grant(node, grant_id)),
-        lambda found: [f"revoked; policy epoch {found['policy_epoch']}"],
+        lambda revocation: [f"revoked; policy epoch {revocation.policy_epoch}"],
     )
 
 
-async def revoke_grant(node: Any, grant_id: str) -> dict[str, Any]:
-    """Revoke the grant whose id begins with `grant_id`. Raises as `change_policy`."""
-    known = (await ask_voters(node, "grants"))["grants"]
-    found = [grant["id"] for grant in known if grant["id"].startswith(grant_id)]
-    if len(found) != 1:
+async def revoke_grant(node: Node, grant_id: str) -> GrantRevocation:
+    """Revoke the grant whose id begins with `grant_id`. Raises as `Administration.change_policy`."""
+    known = (await node.query(GRANT_LIST, NOTHING)).grants
+    matches = [grant.id for grant in known if grant.id.startswith(grant_id)]
+    if len(matches) != 1:
         raise ConfigError(
-            f"{grant_id!r} names {len(found)} grants", fix="`meshfold grant ls` lists them", item=grant_id
+            f"{grant_id!r} names {len(matches)} grants", fix="`meshfold grant ls` lists them", item=grant_id
         )
-    revoked = bytes.fromhex(found[0])
-    return await change_policy(
-        node, "grant_revoke", {"id": found[0]}, lambda _, policy: revoked in policy.revoked
+    return await node.admin.change_policy(
+        GRANT_REVOKE, RevokeGrant(matches[0]), lambda _, policy: matches[0] in map(bytes.hex, policy.revoked)
     )
 
 
@@ -352,6 +351,6 @@ def explain(
     address = pattern_of(route, _action([action]))
 
     asked = {"route": address, "action": action, "who": node_name}
-    document = call.run(lambda node: ask_voters(node, "explain", asked))
+    document = call.run(lambda node: node.session.voter_client.ask("explain", asked, 10.0))
     call.emit(document, lambda found: [f"{found['decision']}: {found['because']}"])
     raise typer.Exit(0 if document["decision"] == "allowed" else 1)

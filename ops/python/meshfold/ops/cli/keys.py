@@ -3,24 +3,43 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from meshfold.core import Address
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.keys import (
+    KEY_LIST,
+    KEY_ROTATE,
+    KEY_SHRED,
+    EpochList,
+    RotateKey,
+    Rotation,
+    Shredding,
+    ShredKey,
+)
 from meshfold.ops.cli.options import Call, on_mesh
 from meshfold.ops.cli.support import say
-from meshfold.ops.cli.voters import ask_voters, change_policy
 
-__all__ = ("app",)
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
+    from meshfold.security import PolicyRecord
+
+__all__ = ("app", "epochs_of")
 
 app = typer.Typer(no_args_is_help=True, help="Key epochs.")
 Target = Annotated[str, typer.Argument(help="a route, or a prefix of its full address ending in >")]
-#: Timeout of shredding. It waits for a confirmation of every grantee that is running.
-SHRED_S = 60.0
 
 
 def _text(target: str) -> str:
     return target if target.endswith(">") else Address.parse(target).text
+
+
+def epochs_of(policy: PolicyRecord, pattern: str) -> tuple[int, ...]:
+    """Return the current epochs of the key tree, from its root down to a pattern. They compare greater after a rotation."""
+    from meshfold.security.key_tree import path_of
+
+    return policy.epochs.timeline(path_of(pattern))[-1][1]
 
 
 @app.command("ls")
@@ -31,15 +50,15 @@ def ls(call: Call) -> None:
     Example: meshfold key ls
     """
 
-    def lines(found: dict[str, Any]) -> list[str]:
-        out = [f"policy epoch {found['policy_epoch']}, suite {found['suite']}"]
-        for row in found["epochs"]:
-            since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["since_ms"] / 1000))
-            more = " shredded" if row["shredded"] else " shreddable" if row["shreddable"] else ""
-            out.append(f"{row['node']:<44} epoch {row['epoch']:<6} since {since}{more}")
+    def lines(answer: EpochList) -> list[str]:
+        out = [f"policy epoch {answer.policy_epoch}, suite {answer.suite}"]
+        for row in answer.epochs:
+            since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row.since_ms / 1000))
+            more = " shredded" if row.shredded else " shreddable" if row.shreddable else ""
+            out.append(f"{row.node:<44} epoch {row.epoch:<6} since {since}{more}")
         return out
 
-    call.emit(call.run(lambda node: ask_voters(node, "key_ls")), lines)
+    call.emit(call.run(lambda node: node.query(KEY_LIST, NOTHING)), lines)
 
 
 @app.command()
@@ -51,21 +70,15 @@ def rotate(call: Call, route: Target) -> None:
     """
     text = _text(route)
 
-    async def work(node: Any) -> dict[str, Any]:
-        from meshfold.security.key_tree import path_of
-
-        path = path_of(text)
-        before = node.session.runtime.policy.record.epochs.timeline(path)[-1][1]
-        return await change_policy(
-            node,
-            "key_rotate",
-            {"route": text},
-            lambda _, policy: policy.epochs.timeline(path)[-1][1] > before,
+    async def work(node: Node) -> Rotation:
+        before = epochs_of(node.admin.policy, text)
+        return await node.admin.change_policy(
+            KEY_ROTATE, RotateKey(text), lambda _, policy: epochs_of(policy, text) > before
         )
 
     call.emit(
         call.run(work),
-        lambda found: [f"{found['node']}: epoch {found['epoch']}, {found['packets']} key packets sent"],
+        lambda answer: [f"{answer.node}: epoch {answer.epoch}, {answer.packets} key packets sent"],
     )
 
 
@@ -84,29 +97,20 @@ def shred(
     """
     address = Address.parse(route)
 
-    async def work(node: Any) -> dict[str, Any]:
-        return await change_policy(
-            node,
-            "key_shred",
-            {"route": address.text, "epoch": epoch},
-            lambda _, policy: any(
-                one.shredded and one.path == address.tokens and one.epoch == epoch
-                for one in policy.epochs.raises
-            ),
-            SHRED_S,
-        )
+    def done(_: Shredding, policy: PolicyRecord) -> bool:
+        shredded = {(raised.path, raised.epoch) for raised in policy.epochs.raises if raised.shredded}
+        return (address.tokens, epoch) in shredded
 
-    def lines(found: dict[str, Any]) -> list[str]:
+    def lines(answer: Shredding) -> list[str]:
         out = [
-            f"{found['route']} epoch {found['epoch']} is shredded at {', '.join(found['confirmed']) or 'nobody'}"
+            f"{answer.route} epoch {answer.epoch} is shredded at {', '.join(answer.confirmed) or 'nobody'}"
         ]
         return out + [
-            f"not confirmed: {name}; it erases the epoch when it is here again"
-            for name in found["unconfirmed"]
+            f"not confirmed: {name}; it erases the epoch when it is here again" for name in answer.unconfirmed
         ]
 
-    document = call.run(work)
+    document = call.run(lambda node: node.admin.change_policy(KEY_SHRED, ShredKey(address.text, epoch), done))
     call.emit(document, lines)
-    if document["unconfirmed"]:
+    if document.unconfirmed:
         say("meshfold: not every grantee has confirmed")
         raise typer.Exit(1)

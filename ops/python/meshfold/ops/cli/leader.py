@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold.ops.cli.options import Call, on_mesh
-from meshfold.ops.cli.voters import ask_voters
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
 
 __all__ = ("leader",)
-
-ASK_S = 5.0
 
 
 @on_mesh
@@ -29,22 +30,26 @@ def leader(
 
     Example: meshfold leader pressure --step-down
     """
-    command = "group_step_down" if step_down else "group_leader"
 
-    def lines(found: dict[str, Any]) -> list[str]:
-        if found["leader"] is None:
+    def lines(row: GroupRow) -> list[str]:
+        if row.leader is None:
             return [f"nobody leads {group}, or there is no such election; `meshfold status` lists them"]
-        said = f"{found['leader']} leads {group} in term {found['term']}, token {found['token']}"
+        said = f"{row.leader} leads {group} in term {row.term}, token {row.token}"
         return [f"{said}: told to step down" if step_down else said]
 
-    async def ask(node: Any) -> dict[str, Any]:
-        found = await ask_voters(node, command, {"group": group}, ASK_S)
-        if found["leader"] is None:
-            with contextlib.suppress(WiringError, GrantDenied):
-                task = await ask_voters(node, command, {"group": TaskName(group, "main").election}, ASK_S)
-                return found if task["leader"] is None else task
-        return found
+    async def ask(node: Node, name: str) -> GroupRow:
+        if step_down:
+            return await node.query(GROUP_STEP_DOWN, StepDown(name))
+        return await node.query(GROUP_LEADER, GroupName(name))
 
-    document = call.run(ask, needs_keys=False)
+    async def work(node: Node) -> GroupRow:
+        row = await ask(node, group)
+        if row.leader is None:
+            with contextlib.suppress(WiringError, GrantDenied):
+                task = await ask(node, TaskName(group, "main").election)
+                return row if task.leader is None else task
+        return row
+
+    document = call.run(work, needs_keys=False)
     call.emit(document, lines)
-    raise typer.Exit(ExitCode.HOLDS if document["leader"] is not None else ExitCode.DOES_NOT_HOLD)
+    raise typer.Exit(ExitCode.HOLDS if document.leader is not None else ExitCode.DOES_NOT_HOLD)

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action, ExitCode
+from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.ops.cli.grants import key_of, pattern_of
 from meshfold.ops.cli.options import Call, on_mesh
 from meshfold.ops.cli.support import parse_duration, say
-from meshfold.ops.cli.voters import change_policy
 
 if TYPE_CHECKING:
+    from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
     from meshfold.mesh.sites import LinkFolder, Rules
 
@@ -217,22 +218,21 @@ def grant(
     assert chosen.authority_dir is not None
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
 
-    async def work(node: Any) -> dict[str, Any]:
+    async def work(node: Node) -> dict[str, list[str]]:
         holder = await key_of(node, chosen, link_node(site))
-        runtime = node.session.runtime
         ids = list[str]()
         for capabilities in wanted:
-            until_ms = runtime.clock.now_ms() + GRANT_MS
+            until_ms = node.admin.now_ms() + GRANT_MS
             made = issuer.issue_grant(
                 holder,
                 capabilities,
                 not_before_ms=AT_ONCE,
                 not_after_ms=until_ms,
-                policy_epoch=runtime.policy_epoch,
+                policy_epoch=node.admin.policy.policy_epoch,
             )
             ids.append(made.hash.hex())
-            await change_policy(
-                node, "grant_issue", {"grant": made.raw.hex()}, lambda found, _: found["id"] == ids[-1]
+            await node.admin.change_policy(
+                GRANT_ISSUE, IssueGrant(made.raw), lambda issued, _: issued.id == ids[-1]
             )
         return {"grants": ids}
 

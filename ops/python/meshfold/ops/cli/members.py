@@ -6,18 +6,32 @@ import math
 import os
 import sys
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
 import typer
 from meshfold.core.errors import ConfigError, NoQuorum, TransportClosed, TransportTimeout
 from meshfold.mesh.base.files import as_config_error, read_named, read_named_text
+from meshfold.mesh.protocol.call import NOTHING, AnswerT
+from meshfold.mesh.protocol.members import (
+    INVITE_LIST,
+    INVITE_PUT,
+    INVITE_WITHDRAW,
+    InviteList,
+    WithdrawInvite,
+)
 from meshfold.ops.cli.health import health
 from meshfold.ops.cli.interrupts import exit_on_interrupt
 from meshfold.ops.cli.options import AsJson, Call, Chosen, HealthListen
 from meshfold.ops.cli.support import emit, parse_duration, say
-from meshfold.ops.cli.voters import ask_voters
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
+    from meshfold.mesh.member.context import Context
+    from meshfold.mesh.member.enrolment import RootLock
+    from meshfold.mesh.member.enrolment.invites import Invites
 
 __all__ = ("app", "node_app")
 
@@ -29,7 +43,7 @@ Server = Annotated[str | None, typer.Option("--nats", help="the server's URL, su
 PASSPHRASE_BYTES_MAX = 4096
 
 
-def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> Any:
+def root_lock(passphrase_file: Path | None, key_file: Path | None, *, new: bool) -> RootLock:
     """Return the secret that seals the root key: a passphrase from a file or the terminal, or a key file."""
     from meshfold.mesh.member.enrolment import RootLock
 
@@ -122,14 +136,14 @@ def init(
         document,
         as_json=as_json,
         lines=lambda found: [
-            f"mesh {mesh} in {folder}; authority {found['fingerprint'][:16]}",
+            f"mesh {mesh} in {folder}; authority {made.fingerprint[:16]}",
             f"start a server:  nats-server -c {found['server_config']}"
             if "," not in (nats or "")
             else f"configure the servers: meshfold service nats-config --dir {folder} --out nats.conf",
             f"start the voter: meshfold node run --dir {folder}",
             *(
                 f"move {path} to the machine of that voter, and start it there: meshfold node run --dir FOLDER"
-                for path in found["carry"]
+                for path in made.voter_folders
             ),
             f"let a node in:   meshfold invite NAME --context {folder}/context.json",
         ],
@@ -194,37 +208,35 @@ def _url_of(text: str) -> str:
     return ",".join(urls)
 
 
-def _ask_several(chosen: Any, command: str, args: dict[str, Any]) -> dict[str, Any] | None:
+def _ask_several(chosen: Context, ask: Callable[[Node], Awaitable[AnswerT]]) -> AnswerT | None:
     """Send a query about tokens to the voters. None if only this folder counts: it has all voters' tokens, or nobody answers."""
     from meshfold.mesh.member.enrolment.voter_state import ever_changed
 
     if not ever_changed(chosen.state_dir):
         return None
     try:
-        return dict(
-            Call(str(chosen.path), None, None, False).run(lambda node: ask_voters(node, command, args))
-        )
+        return Call(str(chosen.path), None, None, False).run(ask)
     except (NoQuorum, TransportClosed, TransportTimeout) as error:
         say(f"note: only this folder is used; its voter tells the others when it reaches them ({error.what})")
         return None
 
 
-def _list_or_withdraw(chosen: Any, invites: Any, withdraw: str | None, now_ms: int, *, as_json: bool) -> None:
+def _list_or_withdraw(
+    chosen: Context, invites: Invites, withdraw: str | None, now_ms: int, *, as_json: bool
+) -> None:
     from meshfold.mesh.member.enrolment.invites import describe
 
     if withdraw is not None:
-        gone = _ask_several(chosen, "invite_withdraw", {"id": withdraw}) or describe(
-            invites.withdraw(withdraw), now_ms
-        )
-        emit(gone, as_json=as_json, lines=lambda found: [f"withdrawn: {found['name']}"])
+        gone = _ask_several(chosen, lambda node: node.query(INVITE_WITHDRAW, WithdrawInvite(withdraw)))
+        gone = gone or describe(invites.withdraw(withdraw), now_ms)
+        emit(gone, as_json=as_json, lines=lambda row: [f"withdrawn: {row.name}"])
         return
+    listing = _ask_several(chosen, lambda node: node.query(INVITE_LIST, NOTHING))
+    listing = listing or InviteList([describe(invite, now_ms) for invite in invites.all()])
     emit(
-        _ask_several(chosen, "invite_ls", {})
-        or {"invites": [describe(one, now_ms) for one in invites.all()]},
+        listing,
         as_json=as_json,
-        lines=lambda found: [
-            f"{row['id'][:16]} {row['name']:<16} {row['state']}" for row in found["invites"]
-        ],
+        lines=lambda _: [f"{row.id[:16]} {row.name:<16} {row.state}" for row in listing.invites],
     )
 
 
@@ -286,7 +298,7 @@ def invite(
         uses=uses,
         owners=tuple(_check_invited(one, 1, operator=False) for one in owner or ()),
     )
-    _ask_several(chosen, "invite_put", invites.offer(token.id))
+    _ask_several(chosen, lambda node: node.query(INVITE_PUT, invites.offer(token.id)))
     document = {
         "mesh": chosen.mesh,
         "node": name,
@@ -299,7 +311,7 @@ def invite(
             write_private(out, token.encode().encode() + b"\n")
         emit(document, as_json=as_json, lines=lambda found: [f"token of {name} in {out}"])
         return
-    emit({**document, "token": token.encode()}, as_json=as_json, lines=lambda found: [found["token"]])
+    emit({**document, "token": token.encode()}, as_json=as_json, lines=lambda _: [token.encode()])
 
 
 def _token_text(token_file: Path | None) -> str:

@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.members import (
+    MEMBER_LIST,
+    MEMBER_REMOVE,
+    MEMBER_RETIRE,
+    NODE_DECIDE,
+    ChooseCopy,
+    MemberRow,
+    MemberRows,
+    RefusedCopy,
+    RetiredMember,
+    WhichMember,
+)
 from meshfold.ops.cli.options import Call, on_mesh
-from meshfold.ops.cli.voters import ask_voters, change_policy
 
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord
@@ -17,10 +29,10 @@ __all__ = ("decide", "ls", "retire", "rm")
 Which = Annotated[str, typer.Argument(help="a member's name, or its id or the beginning of it")]
 
 
-def _state(row: dict[str, Any]) -> str:
-    if row["retired"]:
+def _state(row: MemberRow) -> str:
+    if row.retired:
         return "retired"
-    return "here" if row["alive"] else "away"
+    return "here" if row.alive else "away"
 
 
 @on_mesh
@@ -30,14 +42,14 @@ def ls(call: Call) -> None:
     Example: meshfold node ls
     """
 
-    def lines(found: dict[str, Any]) -> list[str]:
+    def lines(answer: MemberRows) -> list[str]:
         return [
-            f"{row['name']:<16} {row['id']}  {_state(row):<8}{' voter' if row['voter'] else ''}"
-            f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row['not_after_ms'] / 1000))}"
-            for row in found["nodes"]
+            f"{row.name:<16} {row.id}  {_state(row):<8}{' voter' if row.voter else ''}"
+            f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row.not_after_ms / 1000))}"
+            for row in answer.nodes
         ]
 
-    call.emit(call.run(lambda node: ask_voters(node, "members")), lines)
+    call.emit(call.run(lambda node: node.query(MEMBER_LIST, NOTHING)), lines)
 
 
 @on_mesh
@@ -47,18 +59,15 @@ def retire(call: Call, node: Which) -> None:
     Example: meshfold node retire edge-1
     """
 
-    def done(found: dict[str, Any], policy: PolicyRecord) -> bool:
+    def done(answer: RetiredMember, policy: PolicyRecord) -> bool:
         from meshfold.security import tag_of
 
-        meant = found["name"] == node or found["id"].startswith(node)
-        return meant and any(tag_of(key).hex() == found["id"] for key in policy.revoked)
-
-    async def work(asking: Any) -> dict[str, Any]:
-        return await change_policy(asking, "member_retire", {"node": node}, done)
+        meant = answer.name == node or answer.id.startswith(node)
+        return meant and any(tag_of(key).hex() == answer.id for key in policy.revoked)
 
     call.emit(
-        call.run(work),
-        lambda found: [f"{found['name']} {found['id']} is retired; policy epoch {found['policy_epoch']}"],
+        call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, WhichMember(node), done)),
+        lambda answer: [f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}"],
     )
 
 
@@ -69,8 +78,8 @@ def rm(call: Call, node: Which) -> None:
     Example: meshfold node rm edge-1
     """
     call.emit(
-        call.run(lambda asking: ask_voters(asking, "member_rm", {"node": node})),
-        lambda found: [f"{found['name']} {found['id']} is forgotten"],
+        call.run(lambda asking: asking.query(MEMBER_REMOVE, WhichMember(node))),
+        lambda answer: [f"{answer.name} {answer.id} is forgotten"],
     )
 
 
@@ -87,18 +96,10 @@ def decide(
     Example: meshfold node decide edge-1 278cfb45d059129b
     """
 
-    async def work(asking: Any) -> dict[str, Any]:
-        return await change_policy(
-            asking,
-            "node_decide",
-            {"node_name": node, "incarnation": incarnation},
-            lambda found, policy: (
-                found["refused"] != incarnation
-                and found["refused"] in {life.hex() for _, life in policy.decided}
-            ),
-        )
+    def done(answer: RefusedCopy, policy: PolicyRecord) -> bool:
+        return answer.refused != incarnation and answer.refused in {life.hex() for _, life in policy.decided}
 
     call.emit(
-        call.run(work),
-        lambda found: [f"decided; {found['refused']} is refused; policy epoch {found['policy_epoch']}"],
+        call.run(lambda asking: asking.admin.change_policy(NODE_DECIDE, ChooseCopy(node, incarnation), done)),
+        lambda answer: [f"decided; {answer.refused} is refused; policy epoch {answer.policy_epoch}"],
     )

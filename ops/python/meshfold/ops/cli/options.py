@@ -8,14 +8,19 @@ import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_type_hints
 
 import typer
 from meshfold.core.model.registry import ExitCode
 from meshfold.ops.cli.interrupts import exit_on_interrupt
 from meshfold.ops.cli.support import configure_logs, emit
 
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
+
 __all__ = ("AsJson", "Call", "Chosen", "HealthListen", "LogFormat", "LogLevel", "on_mesh")
+
+T = TypeVar("T")
 
 AsJson = Annotated[bool, typer.Option("--json", help="one JSON document on stdout")]
 Chosen = Annotated[
@@ -52,11 +57,11 @@ class Call:
 
     def run(
         self,
-        work: Callable[[Any], Awaitable[Any]],
+        work: Callable[[Node], Awaitable[T]],
         *,
         publishing: bool = False,
         needs_keys: bool = True,
-    ) -> Any:
+    ) -> T:
         """Run `work(node)` with a node of the chosen mesh. It has the operator's grants if this machine holds them.
 
         :param publishing: whether the node publishes, and so must be a visible member; otherwise it only queries and reads
@@ -75,7 +80,7 @@ class Call:
         """Return the options that override settings."""
         return {"nats": self.nats, "creds": str(self.creds) if self.creds else None}
 
-    def emit(self, document: Any, lines: Callable[[Any], list[str]]) -> None:
+    def emit(self, document: T, lines: Callable[[T], list[str]]) -> None:
         """Print the document as JSON, or the lines made from it."""
         emit(document, as_json=self.as_json, lines=lines)
 

@@ -33,7 +33,7 @@ def key(
 
     created = not file.exists()
     found = PackKey.create(file) if created else PackKey(file)
-    emit({"key": found.public, "created": created}, as_json=as_json, lines=lambda document: [document["key"]])
+    emit({"key": found.public, "created": created}, as_json=as_json, lines=lambda _: [found.public])
 
 
 @app.command()

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 import typer
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
+from meshfold.mesh.protocol.elections import WORK_LIST, WithTask
 from meshfold.ops.cli.options import Call, on_mesh
-from meshfold.ops.cli.voters import ask_voters
 
 __all__ = ("app",)
 
@@ -37,7 +37,7 @@ async def _all(node: Any) -> dict[str, Any]:
         except MeshfoldError as error:
             found["silent"].append(f"{name}: {error.what}")
 
-    await asyncio.gather(*map(add, (await ask_voters(node, "work_ls", {"task": "queue"}))["works"]))
+    await asyncio.gather(*map(add, (await node.query(WORK_LIST, WithTask("queue"))).works))
     return {"queues": sorted(found["queues"], key=lambda row: row["name"]), "silent": sorted(found["silent"])}
 
 

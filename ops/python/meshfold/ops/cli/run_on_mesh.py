@@ -6,13 +6,11 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, NoReturn, TypeVar
 
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import TransportClosed
-from meshfold.core.model.registry import Action
 from meshfold.mesh.base.folders import FolderLock
-from meshfold.mesh.member.authorization import missing_grant
 from meshfold.mesh.member.config.find_mesh import find_mesh
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import AuthorityFolder
@@ -22,6 +20,8 @@ from meshfold.mesh.telemetry import TelemetrySettings
 
 __all__ = ("run_on_mesh",)
 
+T = TypeVar("T")
+
 #: How often to check that a local mesh is still running.
 ALIVE_S = 0.5
 
@@ -29,11 +29,11 @@ ALIVE_S = 0.5
 def run_on_mesh(
     context: str | None,
     options: Mapping[str, Any],
-    work: Callable[[Any], Awaitable[Any]],
+    work: Callable[[Node], Awaitable[T]],
     *,
     publishing: bool,
     needs_keys: bool = True,
-) -> Any:
+) -> T:
     """Run `work(node)` in the mesh of `context`. Raises as `Call.run` does."""
     found, _ = find_mesh(context, None, options)
     with contextlib.ExitStack() as held:
@@ -46,20 +46,17 @@ def run_on_mesh(
         return asyncio.run(_run(found, work, quiet=not publishing, needs_keys=needs_keys))
 
 
-async def _run(
-    context: Context, work: Callable[[Any], Awaitable[Any]], *, quiet: bool, needs_keys: bool
-) -> Any:
+async def _run(context: Context, work: Callable[[Node], Awaitable[T]], *, quiet: bool, needs_keys: bool) -> T:
     name = context.member or OPERATOR
     if quiet and context.member and context.authority_dir is not None:
         name = operator_of(AuthorityFolder.open(context.authority_dir).issuer.certificate.identity_pub)
     # Traces of short commands are of no use.
     async with Node(name, context, quiet=quiet, needs_keys=needs_keys, telemetry=TelemetrySettings()) as node:
-        if not node.session.runtime.grants:
-            raise missing_grant(node.session.runtime.identity, Action.META_READ, "", f"query {context.mesh}")
+        node.admin.require_any_grant()
         return await first_of(work(node), _end_of(context))
 
 
-async def _end_of(context: Context) -> None:
+async def _end_of(context: Context) -> NoReturn:
     """Raise TransportClosed when the process that runs an embedded mesh has ended."""
     with contextlib.suppress(ProcessLookupError):
         while True:

@@ -9,8 +9,9 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final, TypeVar
 
+import msgspec
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked, MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.base.durations import parse_duration
@@ -26,6 +27,8 @@ __all__ = (
     "say",
     "standard_streams",
 )
+
+DocumentT = TypeVar("DocumentT")
 
 #: C0, DEL, C1, line and paragraph separators, and characters that change the direction of text.
 _CONTROLS: Final = (
@@ -82,13 +85,17 @@ def drop_unwritable_output() -> None:
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def emit(document: Any, *, as_json: bool, lines: Callable[[Any], list[str]]) -> None:
+def emit(document: DocumentT, *, as_json: bool, lines: Callable[[DocumentT], list[str]]) -> None:
     """Print the document as JSON, or the lines made from it, with control characters escaped."""
     put(
-        json.dumps(document, default=str) + "\n"
+        json.dumps(document, default=_plain) + "\n"
         if as_json
         else "".join(printable(line) + "\n" for line in lines(document))
     )
+
+
+def _plain(value: object) -> object:
+    return msgspec.to_builtins(value) if isinstance(value, msgspec.Struct) else str(value)
 
 
 def printable(line: str) -> str:

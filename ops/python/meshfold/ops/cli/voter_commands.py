@@ -5,17 +5,19 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
+from meshfold.mesh.protocol.voters import VOTER_GRACE, GracePeriod, SetGrace
 from meshfold.ops.cli.ask_all import exit_code
 from meshfold.ops.cli.members import PassphraseFile, root_lock
 from meshfold.ops.cli.options import AsJson, Call, on_mesh
 from meshfold.ops.cli.support import emit, parse_duration, say
-from meshfold.ops.cli.voters import change_policy
 
 if TYPE_CHECKING:
-    from meshfold.mesh.voter.voter_admin import VoterAdmin
+    from meshfold.mesh import Node
+    from meshfold.mesh.member.enrolment import RootLock
+    from meshfold.mesh.voter.voter_admin import VoterAdmin, VoterListing
 from meshfold.mesh.base.files import read_named
 
 __all__ = ("PolicyFile", "app", "read_policy")
@@ -28,28 +30,22 @@ Wait = Annotated[str, typer.Option("--wait", help="how long a change may take")]
 KeyFile = Annotated[Path | None, typer.Option("--key-file", help="the key file of the root key")]
 
 
-def _lock(folder: Path, passphrase_file: Path | None, key_file: Path | None) -> Any:
+def _lock(folder: Path, passphrase_file: Path | None, key_file: Path | None) -> RootLock:
     """The lock of the root key. The mesh of `meshfold up` has its key file in its folder."""
     if passphrase_file is None and key_file is None and (folder / "root.key").exists():
         key_file = folder / "root.key"
     return root_lock(passphrase_file, key_file, new=False)
 
 
-async def _listing(node: Any) -> dict[str, Any]:
-    from meshfold.mesh.voter.voter_admin import list_voters
-
-    return await list_voters(node.session.runtime, node.session.requester)
-
-
-def _lines(found: dict[str, Any]) -> list[str]:
-    voters = [row for row in found["voters"] if row["role"] != "learner"]
-    responding = sum(row["responds"] for row in voters)
+def _lines(listing: VoterListing) -> list[str]:
+    voters = [row for row in listing.voters if row.role != "learner"]
+    responding = sum(row.responds for row in voters)
     spare = responding - len(voters) // 2 - 1
     return [
         *(
-            f"{row['name']:<16} {row['id']}  {row['role']:<8}  "
-            + (row["trouble"] or (f"at entry {row['applied']}" if row["responds"] else "does not respond"))
-            for row in found["voters"]
+            f"{row.name:<16} {row.id}  {row.role:<8}  "
+            + (row.trouble or (f"at entry {row.applied}" if row.responds else "does not respond"))
+            for row in listing.voters
         ),
         f"{responding} of {len(voters)} voters respond; "
         + (f"{spare} more may fail" if spare >= 0 else "that is no majority"),
@@ -64,7 +60,6 @@ def _change(
     wait: str,
 ) -> None:
     from meshfold.mesh.member.enrolment import AuthorityFolder
-    from meshfold.mesh.voter.voter_admin import VoterAdmin
     from meshfold.ops.cli.issuer_context import issuing_context
 
     wait_s = parse_duration(wait, "--wait")
@@ -72,14 +67,9 @@ def _change(
     assert chosen.authority_dir is not None
     root = AuthorityFolder.open(chosen.authority_dir).root(_lock(chosen.state_dir, passphrase_file, key_file))
 
-    async def work(node: Any) -> dict[str, Any]:
-        session = node.session
-        await change(
-            VoterAdmin(
-                session.runtime, session.requester, session.voter_client, root, wait_s=wait_s, progress=say
-            )
-        )
-        return await _listing(node)
+    async def work(node: Node) -> VoterListing:
+        await change(node.admin.voters(root, wait_s=wait_s, progress=say))
+        return await node.admin.list_voters()
 
     call.emit(dataclasses.replace(call, context=str(chosen.path)).run(work), _lines)
 
@@ -91,9 +81,9 @@ def ls(call: Call) -> None:
 
     Example: meshfold voter ls
     """
-    found = call.run(_listing, needs_keys=False)
-    call.emit(found, _lines)
-    raise typer.Exit(exit_code((), holds=found["leader"] is not None))
+    listing = call.run(lambda node: node.admin.list_voters(), needs_keys=False)
+    call.emit(listing, _lines)
+    raise typer.Exit(exit_code((), holds=listing.leader is not None))
 
 
 @app.command()
@@ -161,18 +151,16 @@ def grace(call: Call, period: Annotated[str | None, typer.Argument(help="15s to 
     seconds = None if period is None else parse_duration(period, "PERIOD")
     grace_ms = None if seconds is None else check_grace(seconds)
 
-    async def work(node: Any) -> dict[str, Any]:
+    async def work(node: Node) -> GracePeriod:
         if seconds is None:
-            return {"grace_s": node.session.runtime.policy.record.grace_ms / 1000}
-        return await change_policy(
-            node, "voter_grace", {"seconds": seconds}, lambda _, policy: policy.grace_ms == grace_ms
+            return GracePeriod(node.admin.policy.grace_ms / 1000)
+        return await node.admin.change_policy(
+            VOTER_GRACE, SetGrace(seconds), lambda _, policy: policy.grace_ms == grace_ms
         )
 
     call.emit(
         call.run(work),
-        lambda found: [
-            f"routes keep working for {duration_text(int(found['grace_s'] * 1000))} without a voter"
-        ],
+        lambda grace: [f"routes keep working for {duration_text(int(grace.grace_s * 1000))} without a voter"],
     )
 
 

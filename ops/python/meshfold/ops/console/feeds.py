@@ -8,11 +8,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+import msgspec
 from meshfold.mesh.node import Node
+from meshfold.mesh.protocol.call import NOTHING, Record
+from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
+from meshfold.mesh.protocol.grants import GRANT_LIST
 from meshfold.ops.cli.grants import revoke_grant
 from meshfold.ops.cli.network_watch import all_rows
 from meshfold.ops.cli.trace import find_spans
-from meshfold.ops.cli.voters import ask_voters
 from meshfold.ops.console.route_feed import RouteFeed
 from meshfold.ops.console.schedule import STEP_S, next_step, pause_after
 from meshfold.ops.console.survey import Document, Survey
@@ -32,10 +35,14 @@ def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
         "route": RouteFeed(node),
         "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
         "why": partial(_why, node),
-        "grants": lambda _: _every(3.0, partial(ask_voters, node, "grants")),
+        "grants": lambda _: _every(3.0, lambda: _document(node.query(GRANT_LIST, NOTHING))),
         "refusals": lambda _: _every(5.0, partial(node.query, "refusals")),
         "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
     }
+
+
+async def _document(answer: Awaitable[Record]) -> Document:
+    return dict(msgspec.to_builtins(await answer))
 
 
 async def _every(seconds: float, ask: Callable[[], Awaitable[Document]]) -> AsyncGenerator[Document]:
@@ -78,6 +85,6 @@ async def _graph(node: Node, name: str) -> Document:
 
 #: The changes that a page can ask the voters for. They refuse without a grant with KEY_ADMIN.
 ACTIONS: Final[dict[str, Callable[[Node, str], Awaitable[Document]]]] = {
-    "revoke": revoke_grant,
-    "step-down": lambda node, group: ask_voters(node, "group_step_down", {"group": group}),
+    "revoke": lambda node, grant: _document(revoke_grant(node, grant)),
+    "step-down": lambda node, group: _document(node.query(GROUP_STEP_DOWN, StepDown(group))),
 }

@@ -21,6 +21,7 @@ from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import SCHEMA, Sample, Sampler, routes_of
+from meshfold.mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold.mesh.telemetry import TelemetrySettings
 
 __all__ = ("PRESSURE", "main")
@@ -103,7 +104,7 @@ async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> No
     except GrantDenied as error:
         tell("refused", **_refusal(node, target.text, "subscribe", error))
     try:
-        await session.voter_client.ask("keys", {"grants": []}, READY_S)
+        await node.query(KEYS, FetchKeys([]), timeout=READY_S)
     except MeshfoldError as error:
         tell("refused", **_refusal(node, "", "keys", error))
     tell("ready")

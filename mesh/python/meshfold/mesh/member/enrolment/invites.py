@@ -19,6 +19,7 @@ import msgspec
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import as_config_error, write_private
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold.mesh.protocol.members import InviteRow, PutInvite
 from meshfold.mesh.protocol.subjects import Subjects, cluster_text
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.security import Capability
@@ -175,10 +176,10 @@ class Invites:
         path.unlink(missing_ok=True)
         return found
 
-    def offer(self, token_id: bytes) -> dict[str, str]:
-        """Return the arguments of the query `invite_put`, which gives a token to the other voters."""
+    def offer(self, token_id: bytes) -> PutInvite:
+        """Return the request that gives a token to the other voters."""
         encoded = msgspec.msgpack.encode(self.find(token_id))
-        return {"invite": encoded.hex(), "proof": self.proof(encoded).hex()}
+        return PutInvite(encoded, proof=self.proof(encoded))
 
     def proof(self, encoded: bytes) -> bytes:
         """Return a proof for other voters that an encoded invite comes from the folder of a voter."""
@@ -215,19 +216,18 @@ def named(invites: list[Invite], beginning: str) -> Invite:
     return found[0]
 
 
-def describe(invite: Invite, now_ms: int) -> dict[str, object]:
-    """An invite as a document, without its secret."""
+def describe(invite: Invite, now_ms: int) -> InviteRow:
+    """An invite without its secret."""
     token = invite.token
-    state = "used" if invite.spent else ("expired" if now_ms > token.expires_ms else "open")
-    return {
-        "id": token.id.hex(),
-        "mesh": token.mesh,
-        "cluster": cluster_text(token.cluster),
-        "name": token.name,
-        "roles": list(token.roles),
-        "expires_ms": token.expires_ms,
-        "state": state,
-        "uses": invite.uses,
-        "owners": list(invite.owners),
-        "used": len(invite.admissions),
-    }
+    return InviteRow(
+        id=token.id.hex(),
+        mesh=token.mesh,
+        cluster=cluster_text(token.cluster),
+        name=token.name,
+        roles=list(token.roles),
+        expires_ms=token.expires_ms,
+        state="used" if invite.spent else ("expired" if now_ms > token.expires_ms else "open"),
+        uses=invite.uses,
+        owners=list(invite.owners),
+        used=len(invite.admissions),
+    )

@@ -1,0 +1,94 @@
+"""`Administration`: what an operator's commands need of a node, beyond `Node.query`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from meshfold.core.errors import NoQuorum
+from meshfold.core.model.registry import Action
+from meshfold.mesh.member.authorization import missing_grant
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.voter.voter_admin import VoterAdmin, VoterListing, list_voters, recorded_member
+from meshfold.security import Authority, Identity, PolicyRecord
+
+__all__ = ("Administration",)
+
+
+class Administration:
+    """Changes the mesh through the voters, and verifies what they answer. Await its methods in the node's event loop."""
+
+    def __init__(self, runtime: Runtime, requester: Requester, voter_client: VoterClient) -> None:
+        self._runtime = runtime
+        self._requester = requester
+        self._voter_client = voter_client
+
+    @property
+    def policy(self) -> PolicyRecord:
+        """The newest policy record that this node has."""
+        return self._runtime.policy.record
+
+    def now_ms(self) -> int:
+        """Return the time of this node, in ms since 1970."""
+        return self._runtime.clock.now_ms()
+
+    def require_any_grant(self) -> None:
+        """Return if this node holds a grant. Without one, no node answers its queries.
+
+        :raises GrantDenied: if it holds none
+        """
+        runtime = self._runtime
+        if not runtime.grants:
+            raise missing_grant(runtime.identity, Action.META_READ, "", f"query {runtime.context.mesh}")
+
+    async def member(self, name: str) -> Identity | None:
+        """Return the identity of a member as it was recorded when it joined; None if no member has the name.
+
+        :raises FrameRejected: if a voter answers with an identity that is not signed by the authority, or has another name
+        :raises MeshfoldError: as `Node.query`
+        """
+        return await recorded_member(self._runtime, self._voter_client, name)
+
+    async def change_policy(
+        self,
+        call: Call[RequestT, Signed[AnswerT]],
+        request: RequestT,
+        done: Callable[[AnswerT, PolicyRecord], bool],
+    ) -> AnswerT:
+        """Request a change of the policy. Verify it in the policy record, which a majority of the voters signs.
+
+        :param done: returns whether the record contains the change, given the answer and the record
+        :raises FrameRejected: if the answer has no policy record signed by a majority
+        :raises NoQuorum: if the signed record does not contain the change
+        :raises MeshfoldError: as `Node.query`
+        """
+        answer = await self._voter_client.ask(call, request)
+        record = PolicyRecord.parse(answer.policy)
+        record.verify(self._runtime.context.cluster, {voter.tag: voter for voter in self._runtime.voters})
+        if not done(answer.change, record):
+            raise NoQuorum(
+                f"a voter answered `{call.name}`, but the policy that the voters signed does not contain the change",
+                fix="try again; if it stays so, one of the voters is not to be trusted",
+                group=GROUP,
+            )
+        return answer.change
+
+    async def list_voters(self) -> VoterListing:
+        """Ask every voter and learner for its state. This needs no majority."""
+        return await list_voters(self._runtime, self._requester)
+
+    def voters(
+        self, root: Authority, *, wait_s: float = 60.0, progress: Callable[[str], object] = lambda text: None
+    ) -> VoterAdmin:
+        """Return what adds, removes and replaces voters with the root key. This node must run beside an authority.
+
+        :param wait_s: seconds that one change may take
+        :param progress: called with a sentence whenever a change waits for something else
+        """
+        return VoterAdmin(
+            self._runtime, self._requester, self._voter_client, root, wait_s=wait_s, progress=progress
+        )

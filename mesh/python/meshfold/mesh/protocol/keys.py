@@ -1,0 +1,116 @@
+"""Calls that list, rotate and shred key epochs."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold.mesh.protocol.call import Call, Change, Nothing, Record
+from meshfold.mesh.protocol.policy import Signed
+
+__all__ = (
+    "KEY_DECLARE",
+    "KEY_LIST",
+    "KEY_ROTATE",
+    "KEY_SHRED",
+    "DeclareShreddable",
+    "EpochList",
+    "EpochRow",
+    "RotateKey",
+    "Rotation",
+    "ShredKey",
+    "Shredding",
+)
+
+
+class EpochRow(Record, frozen=True):
+    """An epoch of one node of the key tree."""
+
+    #: an address, or a prefix that ends in `>`
+    node: str
+    epoch: int
+    #: of the nodes from the root down to this one
+    epochs: list[int]
+    since_ms: int
+    policy_epoch: int
+    shreddable: bool
+    shredded: bool
+
+
+class EpochList(Record, frozen=True):
+    """The nodes of the key tree whose epoch was ever raised; of shreddable routes also the former epochs."""
+
+    epochs: list[EpochRow]
+    policy_epoch: int
+    suite: int
+
+
+class RotateKey(Change, frozen=True):
+    """Names an address, or a prefix that ends in `>`."""
+
+    route: str
+
+
+class Rotation(Record, frozen=True):
+    """A new epoch."""
+
+    node: str
+    epoch: int
+    since_ms: int
+    #: key packets that were sent for it
+    packets: int
+
+
+class DeclareShreddable(Change, frozen=True):
+    """Names the address of a route that the sender owns."""
+
+    route: str
+
+
+class ShredKey(Change, frozen=True):
+    """Names an epoch of a shreddable route."""
+
+    route: str
+    epoch: int
+
+
+class Shredding(Record, frozen=True):
+    """A shredded epoch, with the names of the grantees that have erased it, and of those that have not said so."""
+
+    route: str
+    epoch: int
+    confirmed: list[str]
+    unconfirmed: list[str]
+
+
+KEY_LIST: Final = Call(
+    "key_ls", Nothing, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+)
+#: A repetition begins one more epoch, which loses nothing.
+KEY_ROTATE: Final = Call(
+    "key_rotate",
+    RotateKey,
+    Signed[Rotation],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+KEY_DECLARE: Final = Call(
+    "key_declare",
+    DeclareShreddable,
+    Nothing,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+#: The voter waits for a confirmation of every grantee that runs.
+KEY_SHRED: Final = Call(
+    "key_shred",
+    ShredKey,
+    Signed[Shredding],
+    answered_by="leader",
+    timeout_s=60.0,
+    repeatable=True,
+    changes_mesh=True,
+)
