@@ -9,6 +9,7 @@ import signal
 import pytest
 from meshfold.core import Schema, route
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.live import FRAMES, FramesQuery
 from meshfold.mesh.transport.client import HardenedClient
 from waiting import POLL_S, WAIT_S, until
 
@@ -105,9 +106,9 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
         assert (seen, bridge.counters["dropped"]) == (list(range(300)), {})
         assert not panel.session.runtime.refusals.rejected["replay"]
         # Who did not read the route then does not get its past.
-        asked = {"incarnation": edge.incarnation, "after": {f"d {LEVEL.address}": 0}, "first": 0}
-        answer = await hub.session.requester.ask(edge.session.runtime.identity, "frames", asked, WAIT_S)
-        assert answer["frames"] == {}
+        asked = FramesQuery(edge.graph.incarnation, {f"d {LEVEL.address}": 0})
+        answer = await hub.session.requester.ask(edge.session.runtime.identity, FRAMES, asked, WAIT_S)
+        assert answer.frames == {}
 
 
 async def test_a_node_that_stops_while_it_connects_again_sends_its_last_events_and_counters(

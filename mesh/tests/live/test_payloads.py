@@ -27,9 +27,9 @@ from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold.core.payloads.sources import chunk_of
 from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
-from meshfold.mesh.live.payloads.messages import ChunkQuery
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.keys import KEY_SHRED, ShredKey
+from meshfold.mesh.protocol.live import ChunkQuery
 from meshfold.mesh.store.messages import chunk_id
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
 from storing import restart_server

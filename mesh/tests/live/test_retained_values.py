@@ -14,8 +14,10 @@ from meshfold.mesh.live.catch_up import INCARNATIONS_MAX, Producer
 from meshfold.mesh.live.retained_client import Retained, RetainedClient
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.contacts import CONTACTS
 from meshfold.mesh.protocol.flow_totals import refetched_text, totals_of
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold.mesh.protocol.live import RETAINED, Beginning, RetainedAnswer, RetainedQuery
 from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import until
 
@@ -93,7 +95,7 @@ async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def two_events_ago(*_: object) -> Retained:
-        return Retained(producer.incarnation, next_seq=3, began=(1, -1))
+        return Retained(producer.incarnation, next_seq=3, began=Beginning(1, -1))
 
     monkeypatch.setattr(RetainedClient, "fetch", two_events_ago)
     async with mesh.node("hub") as hub:
@@ -109,7 +111,7 @@ async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
 async def test_a_durable_route_sends_its_first_events_before_a_waiting_reader_asks(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.presence.discovery.ASK_S", WAIT_S)
+    monkeypatch.setitem(vars(CONTACTS), "timeout_s", WAIT_S)
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         bridge: Any = panel.read(STATE)
         await until(lambda: hub.session.runtime.directory.users("d", STATE.address))
@@ -214,15 +216,16 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(STATE).ready(WAIT_S)
         edge.graph.publish(STATE, 1, key="a")
-        true = edge.session.responder._handlers["retained"]
+        true = edge.session.responder._served["retained"].handler
         silent = True
 
-        async def answer(sender: Any, args: dict[str, Any]) -> dict[str, Any]:
+        async def answer(sender: Any, query: RetainedQuery) -> RetainedAnswer:
             if silent:
                 raise TransportTimeout("not now")
-            return await true(sender, args)
+            retained: RetainedAnswer = await true(sender, query)
+            return retained
 
-        edge.session.responder.answers("retained", answer)
+        edge.session.responder.serve(RETAINED, answer)
         await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 2)
         seen = await reading(panel, STATE)
         assert not seen

@@ -117,7 +117,7 @@ async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -
         await edge.share(PRESSURE).ready(WAIT_S)
         contacts = edge.session.contacts
         tags = [number.to_bytes(8, "big") for number in range(RECIPIENTS_MAX + 1)]
-        contacts.introduced = {tag: [RouteUse("d", PRESSURE.address)] for tag in tags}
+        contacts.introduced = {tag: {RouteUse("d", PRESSURE.address)} for tag in tags}
         parts = [to for _, to in contacts.address(edge.session.heartbeats._compose(1, False))][:-1]
         assert [len(to) for to in parts] == [RECIPIENTS_MAX, 1]
         assert [bytes.fromhex(subject[-16:]) for to in parts for subject in to] == tags
@@ -158,6 +158,7 @@ async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(mesh: LocalMe
         checkpoint = bridge.checkpoint
         # As another thread does.
         vars(bridge)["checkpoint"] = lambda: (edge.share(LEVEL), checkpoint())[1]
+        edge.graph.publish(PRESSURE, 1)
         await edge.session.heartbeats.beat()
         del vars(bridge)["checkpoint"]
         await hub.read(LEVEL).ready(WAIT_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -13,7 +14,8 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Message
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence.heartbeat_stream import PULSE, SIGN_MS, StreamReader, StreamWriter
+from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, PULSE, SIGN_MS, StreamReader, StreamWriter
+from meshfold.mesh.protocol import paging
 from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import CLOCK_MS_MAX
 from msgspec import structs
@@ -23,49 +25,77 @@ ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in
 
 
 def heartbeat(counter: int, *counts: int) -> Heartbeat:
-    """With so many events on each route."""
+    """With so many events on each route. It also reads the routes without events."""
     routes = [checkpoint(r, published=count) for r, count in zip(ROUTES, counts, strict=False)]
-    return Heartbeat("edge", [b"grant"], 1, counter, {}, routes, ["d x"])
+    reads = [f"d {route.address}" for route in routes if not route.published]
+    return Heartbeat("edge", [b"grant"], 1, counter, {}, routes, reads)
 
 
-@given(st.lists(st.tuples(st.sampled_from([(0, 0), (0, 1), (1, 1), (0, 0, 0)]), st.booleans())))
+def in_order(heartbeat: Heartbeat) -> Heartbeat:
+    return structs.replace(heartbeat, reads=sorted(heartbeat.reads), anchor=b"")
+
+
+@given(st.lists(st.tuples(st.sampled_from([(), (0, 0), (0, 1), (1, 1), (0, 0, 0)]), st.integers(0, 9))))
 def test_a_reader_has_the_whole_heartbeat_or_knows_that_it_has_not(
-    steps: list[tuple[tuple[int, ...], bool]],
+    steps: list[tuple[tuple[int, ...], int]],
 ) -> None:
     writer = StreamWriter()
     reader = StreamReader(heartbeat(0), 0)
     missed = False
     for counter, (counts, lost) in enumerate(steps, 1):
-        short = writer.shorten(heartbeat(counter, *counts), 0, 0)
-        if lost:
-            missed |= not isinstance(short, bytes)
-            continue
-        if not isinstance(short, bytes) and not short.base:
-            reader = StreamReader(short, 0)
-            missed = False
-        else:
-            follows = (
-                reader.take_pulse(short, 0) if isinstance(short, bytes) else reader.take_changes(short, 0)
-            )
-            assert follows != missed
-        assert missed or structs.replace(reader.heartbeat, anchor=b"") == heartbeat(counter, *counts)
+        with mock.patch.object(paging, "PAGE_ROUTES_MAX", 1):
+            short = writer.shorten(heartbeat(counter, *counts), 0, 0)
+        if isinstance(short, bytes):
+            if not lost:
+                continue
+            assert reader.take_pulse(short, 0) != missed
+        for place, message in enumerate([] if isinstance(short, bytes) else short):
+            assert max(len(message.routes), len(message.reads), len(message.gone)) <= 1
+            if place == lost:
+                missed = True
+            elif not message.base:
+                reader = StreamReader(message, 0)
+                missed = False
+            else:
+                assert reader.take_changes(message, 0) != missed
+            assert missed or (reader.difference is None) == message.more
+        assert missed or in_order(reader.heartbeat) == heartbeat(counter, *counts)
 
 
-def test_a_broker_cannot_keep_a_node_alive_and_changes_cannot_add_a_route() -> None:
+def test_a_broker_cannot_keep_a_node_alive() -> None:
     writer = StreamWriter()
     whole, pulse, changes, renewed = (
         writer.shorten(heartbeat(counter, 0, count), now_ms, 0)
-        for counter, (count, now_ms) in enumerate([(0, 0), (0, 0), (1, 0), (1, SIGN_MS)])
+        for counter, (count, now_ms) in enumerate([(1, 0), (1, 0), (2, 0), (2, SIGN_MS)])
     )
-    assert isinstance(whole, Heartbeat) and isinstance(pulse, bytes)
-    assert isinstance(changes, Heartbeat) and (len(changes.routes), changes.grants) == (1, [])
-    assert isinstance(renewed, Heartbeat) and not renewed.routes
-    reader = StreamReader(whole, 0)
+    assert isinstance(whole, list) and isinstance(pulse, bytes)
+    assert isinstance(changes, list) and [(len(part.routes), part.grants) for part in changes] == [(1, [])]
+    assert isinstance(renewed, list) and [part.routes for part in renewed] == [[]]
+    reader = StreamReader(whole[0], 0)
     assert not reader.take_pulse(PULSE + bytes(32), 0)
     assert not reader.take_pulse(pulse, CLOCK_MS_MAX + 1)
     assert [reader.take_pulse(pulse, 0) for _ in range(2)] == [True, False]
-    with pytest.raises(FrameRejected):
-        reader.take_changes(structs.replace(changes, routes=[checkpoint(ROUTES[2])]), 0)
+
+
+@pytest.mark.parametrize("field", ["reads", "gone"])
+def test_changes_cannot_make_a_heartbeat_grow_without_limit(field: str) -> None:
+    first = structs.replace(heartbeat(1), anchor=b"a")
+    reader = StreamReader(first, 0)
+    with pytest.raises(FrameRejected, match="more than"):
+        for names in paging.pages([f"d {number}" for number in range(NAMES_MAX + 1)]):
+            assert reader.take_changes(structs.replace(first, base=b"a", more=True, **{field: names}), 0)
+    assert not reader.take_changes(structs.replace(first, base=b"a"), 0)
+
+
+async def test_changes_cannot_add_a_route_without_a_grant(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
+        directory = hub.session.runtime.directory
+        tag = intruder.graph.producer
+        await until(lambda: directory.alive(tag))
+        own = checkpoint(route("intruder", "line", "own", schema=Schema.int()))
+        vars(intruder.session.bridges)["checkpoints"] = lambda: [own, checkpoint(ROUTES[0])]
+        await until(lambda: directory.owners(own.address))
+        assert not directory.owners(ROUTES[0].address)
 
 
 async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) -> None:

@@ -37,7 +37,7 @@ async def learned(spy: Node, event: str) -> set[str]:
         ("replay", {"route": COUNTS.text}, event),
         ("flow", {"values": True}, str(SECRET)),
         ("why", {"event": event}, "edge@oslo"),
-        ("retained", {"routes": [[COUNTS.address, "d", 0, 0, 0]]}, "'parts': [["),
+        ("retained", {"routes": [{"address": COUNTS.address, "form": "d"}]}, "'parts': [{"),
     ]
     for command, args, sign in queries:
         with contextlib.suppress(GrantDenied, WiringError):

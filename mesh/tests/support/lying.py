@@ -81,8 +81,8 @@ def checkpoint(r: Route[Any], **fields: Any) -> Checkpoint:
     known: dict[str, Any] = {"published": 10, "first_seq": 1, "offered": 10, "sent_seq": 10, "pending": 0}
     return Checkpoint(
         address=r.address,
-        schema=r.schema.descriptor(),
-        secrecy=r.secrecy,
+        schema_id=r.schema.id,
+        schema_name=r.schema.name,
         dropped={},
         **{**known, **fields},
     )

@@ -103,7 +103,7 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
             for r in (SECRET, LINE):
                 with pytest.raises(GrantDenied):
                     await gate.query("latest", node="hub", route=r.address)
-                asked = [[r.address, "d", 0, 0, 0]]
+                asked = [{"address": r.address, "form": "d"}]
                 found = await gate.query("retained", node="hub", routes=asked)
                 assert "may not" in found["routes"][0]["denied"]
 
@@ -139,6 +139,21 @@ def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_
         assert entitled.used(identity, names) == first
     now_ns[0] = 1_000_000_000
     assert len(entitled.used(identity, names)) == CHECKED_MAX + CHECKED_PER_S
+
+
+def test_a_route_stays_checked_for_as_long_as_a_grant_has_the_right_that_allowed_it(mesh: LocalMesh) -> None:
+    with mesh.node("hub") as hub:
+        identity = hub.session.runtime.identity
+        book = mock.Mock(wraps=hub.session.runtime.book)
+    now_ns = [0]
+    entitled = RouteClaims(book, lambda: now_ns[0])
+    names = ["m read.logical.a.b.c.meta"]
+    assert entitled.used(identity, names)
+    now_ns[0] = 3_600_000_000_000
+    assert entitled.used(identity, names) and book.probe.call_count == 1
+    book.grants_of.return_value = []
+    book.probe.return_value = mock.Mock(allowed=False)
+    assert not entitled.used(identity, names)
 
 
 async def test_what_one_node_does_hides_no_trace_of_others(tmp_path: Path) -> None:

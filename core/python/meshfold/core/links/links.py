@@ -69,8 +69,9 @@ class Links:
         queue = attach_queue(
             self._graph, r, f"tap {r.text}", "tap", check_capacity(capacity), rule, False, on_ready, own
         )
-        set_note(self._graph, queue.edge, TapNote(flow))
-        return Tap(self._graph, queue)
+        note = TapNote(flow)
+        set_note(self._graph, queue.edge, note)
+        return Tap(self._graph, queue, note)
 
     def inlet(self, r: Route[Any], *, name: str = "bridge") -> Inlet:
         """Attach the receiving end of a bridge. Batches of remote producers enter the graph with their own event numbers."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from meshfold._native import EdgeCounters
-from meshfold.core.flow.notes import RemoteReader, TapNote, notes_of
+from meshfold.core.flow.notes import RemoteReader, TapNote
 from meshfold.core.kernel.edge import Edge
 
 if TYPE_CHECKING:
@@ -18,9 +18,10 @@ __all__ = ("Tap",)
 class Tap(Edge):
     """A bounded queue of events that leave the graph. Made by `graph.links.tap`."""
 
-    def __init__(self, graph: GraphBase, queue: Queue) -> None:
+    def __init__(self, graph: GraphBase, queue: Queue, note: TapNote) -> None:
         super().__init__(graph, queue.edge)
         self._queue = queue
+        self._note = note
 
     @property
     def pending(self) -> int:
@@ -39,9 +40,7 @@ class Tap(Edge):
 
         :param call: returns the readers. May be called from any thread
         """
-        note = notes_of(self._graph, TapNote).get(self.number)
-        if note is not None:
-            note.readers = call
+        self._note.readers = call
 
     def counters(self) -> EdgeCounters:
         """Return the counters of the tap. All zero after it is closed."""

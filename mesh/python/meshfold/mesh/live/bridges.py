@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from meshfold.core import Address, Event, Route
-from meshfold.core.errors import KeyMissing, MeshfoldError
+from meshfold.core.errors import KeyMissing, MeshfoldError, WiringError
 from meshfold.core.model.problems import Problems
+from meshfold.mesh.live.activity import Activity
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.incoming import QUIET_BEATS, IncomingBridge
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.sent_frames import SentFrames
 from meshfold.mesh.member.route_claims import RouteUse
-from meshfold.mesh.protocol.records import Checkpoint
+from meshfold.mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX
+from meshfold.mesh.protocol.records import Checkpoint, Difference
 from meshfold.mesh.rpc.write_server import WriteServer
 
 __all__ = ("Bridges",)
-
-#: Routes of other nodes that this node remembers to have written to.
-WRITTEN_MAX: Final = 1024
 
 
 class _Reader(Protocol):
@@ -76,6 +75,22 @@ class _Heard(NamedTuple):
     revision: int
     beats: int
 
+    def due(self, checkpoints: list[Checkpoint], difference: Difference | None) -> list[Checkpoint]:
+        """Those checkpoints of the next heartbeat that may have changed, or whose routes are not quiet."""
+        if checkpoints is self.checkpoints:
+            return self.active
+        if difference is None or difference.gone or difference.before.routes is not self.checkpoints:
+            return checkpoints
+        return list({route.address: route for route in (*self.active, *difference.routes)}.values())
+
+
+def _too_many(route: Route[Any], verb: str) -> WiringError:
+    return WiringError(
+        f"cannot {verb} {route.text}: a node can {verb} at most {ROUTES_MAX} routes",
+        fix="put values that belong together on one route, each with a key, or use several nodes",
+        item=route.text,
+    )
+
 
 class Bridges:
     """All bridges of one node, by address."""
@@ -87,6 +102,13 @@ class Bridges:
         self._heard: dict[bytes, _Heard] = {}
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
+        self.activity = Activity()
+        #: the newest checkpoint of each outgoing bridge, by address and as a list
+        self._checkpoints: dict[str, Checkpoint] = {}
+        self._checkpoint_list: list[Checkpoint] = []
+        #: what `reads` returned last, and whether that may be wrong by now
+        self._uses: list[str] = []
+        self._uses_changed = False
         #: read from the store, so they need no heartbeats of the producers
         self.stored: dict[str, _StoredReader] = {}
         #: called by `producer_ended`, for the tasks of work, which read without a bridge
@@ -97,6 +119,36 @@ class Bridges:
         self._written: dict[str, Address] = {}
         #: the uses when the node began to stop
         self._final_uses: list[str] | None = None
+
+    def check_room_to_share(self, route: Route[Any]) -> None:
+        """Return if the route may get an outgoing bridge. Closed ones count, because heartbeats have their last counters.
+
+        :raises WiringError: if this node has shared `ROUTES_MAX` other routes
+        """
+        if len(self.outgoing) >= ROUTES_MAX and route.address not in self.outgoing:
+            raise _too_many(route, "share")
+
+    def check_room_to_read(self, route: Route[Any]) -> None:
+        """Return if the route may get an incoming bridge.
+
+        :raises WiringError: if this node reads `ROUTES_MAX` routes live
+        """
+        if len(self.incoming) >= ROUTES_MAX and len(self._live_uses()) >= ROUTES_MAX:
+            raise _too_many(route, "read")
+
+    def add_outgoing(self, bridge: OutgoingBridge) -> None:
+        """Add a bridge, or replace the closed one of its route."""
+        self.outgoing[bridge.route.address] = bridge
+        self.activity.changed.add(bridge.route.address)
+
+    def add_incoming(self, bridge: IncomingBridge) -> None:
+        """Add a bridge, or replace the one of its route that has ended."""
+        self.incoming[bridge.route.address] = bridge
+        self.uses_changed()
+
+    def uses_changed(self) -> None:
+        """Note that this node uses other routes than before."""
+        self._uses_changed = True
 
     def shared(self, address: str) -> Route[Any] | None:
         """The route with an address, if this node shares it."""
@@ -113,6 +165,8 @@ class Bridges:
         self._written[address.text] = address
         if len(self._written) > WRITTEN_MAX:
             del self._written[next(iter(self._written))]
+        if known is None:
+            self.uses_changed()
         return known is None
 
     def uses(self) -> list[RouteUse]:
@@ -120,30 +174,59 @@ class Bridges:
         return [RouteUse.parse(text) for text in self.reads()]
 
     def reads(self) -> list[str]:
-        """The same as heartbeats and queries carry it."""
+        """The uses as `FORM ADDRESS`. It is the same list for as long as they stay the same; do not change it."""
         if self._final_uses is not None:
             return self._final_uses
-        read = [bridge.use for bridge in self.incoming.values() if bridge.state not in ("closed", "failed")]
-        return read + [str(RouteUse("w", address)) for address in self._written]
+        if self._uses_changed:
+            self._uses_changed = False
+            self._uses = self._live_uses() + [str(RouteUse("w", address)) for address in list(self._written)]
+        return self._uses
+
+    def _live_uses(self) -> list[str]:
+        return [bridge.use for bridge in self.incoming.values() if bridge.state not in ("closed", "failed")]
+
+    def checkpoints(self) -> list[Checkpoint]:
+        """The counters of all shared routes. It is the same list for as long as they stay the same; do not change it."""
+        changed = self.activity.changed
+        differs = False
+        for address in sorted(changed):
+            # First, so that what another thread publishes from now on is counted next time.
+            changed.discard(address)
+            bridge = self.outgoing.get(address)
+            if bridge is None:
+                continue
+            checkpoint = bridge.checkpoint()
+            if checkpoint.pending:
+                # A tap that is not empty does not report further events.
+                changed.add(address)
+            if checkpoint != self._checkpoints.get(address):
+                self._checkpoints[address] = checkpoint
+                differs = True
+        if differs:
+            self._checkpoint_list = list(self._checkpoints.values())
+        return self._checkpoint_list
 
     def heartbeat_sent(self) -> None:
         """Note that we sent a heartbeat, which readers have to answer with their credit."""
-        for bridge in self.outgoing.values():
-            bridge.heartbeat_sent()
+        for address in sorted(self.activity.credited):
+            if (bridge := self.outgoing.get(address)) is not None:
+                bridge.heartbeat_sent()
 
-    def on_checkpoints(self, producer: Producer, checkpoints: list[Checkpoint]) -> None:
-        """Pass the checkpoints of a heartbeat to their bridges. While nothing changes, quiet ones get one in `QUIET_BEATS`."""
+    def on_checkpoints(
+        self, producer: Producer, checkpoints: list[Checkpoint], difference: Difference | None = None
+    ) -> None:
+        """Pass the checkpoints of a heartbeat to their bridges. Quiet ones that have not changed get one in `QUIET_BEATS`."""
         if not checkpoints or not self.incoming:
             return
         last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
         revision = self.incoming.revision
         look = not last.beats % QUIET_BEATS
-        same = last.checkpoints is checkpoints and last.revision == revision
+        due = checkpoints if look or last.revision != revision else last.due(checkpoints, difference)
         active = [
-            one
-            for one in (last.active if same and not look else checkpoints)
-            if (bridge := self.incoming.get(one.address)) is not None
-            and not bridge.on_checkpoint(producer, one, look=look)
+            checkpoint
+            for checkpoint in due
+            if (bridge := self.incoming.get(checkpoint.address)) is not None
+            and not bridge.on_checkpoint(producer, checkpoint, look=look)
         ]
         self._heard[producer.tag] = _Heard(checkpoints, active, revision, last.beats + 1)
 

@@ -67,7 +67,12 @@ class IncomingBridge(Bridge):
         form: Literal["d", "m"],
         policy_sync: PolicySync,
         retained: RetainedClient,
+        on_end: Callable[[], None],
     ) -> None:
+        """Read a route.
+
+        :param on_end: called when the bridge has failed or is closed
+        """
         super().__init__(route, runtime.loop)
         self.form: Literal["d", "m"] = form
         #: how heartbeats name this bridge
@@ -82,6 +87,7 @@ class IncomingBridge(Bridge):
         self._clock = runtime.clock
         self._reject = refusals.reject
         self._policy_sync = policy_sync
+        self._on_end = on_end
         self._subscription: Subscribed | None = None
         self._rate = RateMeter(self._clock.mono_ns())
         self._frames = 0
@@ -142,7 +148,7 @@ class IncomingBridge(Bridge):
         reading_ms = self._clock.mono_ms() - self._subscribed_ms
         found = await client.fetch(owner, self.route.address, self.form, after)
         # Metadata is sent only after a reader has asked for it.
-        if found.began is not None and (found.began[1] >= reading_ms or self.form == "m"):
+        if found.began is not None and (found.began.age_ms >= reading_ms or self.form == "m"):
             found.began = None
         return found
 
@@ -308,7 +314,7 @@ class IncomingBridge(Bridge):
         )
         self._refetched[producer] += len(missing - self._not_latest(producer, missing))
         if found.began is not None:
-            first = found.began[0]
+            first = found.began.first_seq
             attach = self.inlet.attach_seq(*producer)
             fetched = sum(first <= event.seq < attach for event in events)
             self._lost_heads.setdefault(producer, max(0, attach - first - fetched))
@@ -374,14 +380,14 @@ class IncomingBridge(Bridge):
         return False
 
     def _apply(self, producer: Producer, checkpoint: Checkpoint) -> None:
-        if self._state == "starting" and not self._reads(checkpoint.schema):
+        if self._state == "starting" and not self._reads(checkpoint.schema_id):
             self._fail(
                 SchemaMismatch(
                     f"{self.route.text} is shared with another schema than the one declared here",
                     fix="declare the route with the producer's schema (`meshfold route show` prints it), or accept it",
                     route=self.route.text,
                     expected=self.route.schema.name,
-                    found=str(checkpoint.schema.get("name")),
+                    found=checkpoint.schema_name,
                 )
             )
             return
@@ -421,11 +427,14 @@ class IncomingBridge(Bridge):
         # If it was only silent, its checkpoint tells how much it sent.
         self._unknown_tails.pop(producer, None)
 
-    def _reads(self, descriptor: dict[str, Any]) -> bool:
+    def _reads(self, schema_id: bytes) -> bool:
         """Whether the route has this schema, or converts events of it."""
         schema = self.route.schema
-        known = [schema, *(way.schema for way in schema.upcasters.values())]
-        return any(descriptor == version.descriptor() for version in known)
+        return schema_id == schema.id or schema_id in schema.upcasters
+
+    def _fail(self, error: BaseException) -> None:
+        super()._fail(error)
+        self._on_end()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation has ended. After an unclean stop it may have sent more than its last checkpoint says."""
@@ -523,6 +532,7 @@ class IncomingBridge(Bridge):
             return
         self.unpause()
         self._state = "closed"
+        self._on_end()
         if self._subscription is not None:
             await self._subscription.close()
         await self._catch_up.close()

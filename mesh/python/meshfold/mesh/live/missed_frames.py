@@ -8,10 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from base64 import b64encode
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
@@ -23,6 +20,8 @@ from meshfold.mesh.live.incoming import IncomingBridge
 from meshfold.mesh.live.resumption import HOLD_S, ask_when_back
 from meshfold.mesh.live.sent_frames import KEPT_MS
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.live import FRAMES, FramePage, FramesQuery
+from meshfold.mesh.protocol.paging import pages
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import Identity
@@ -33,15 +32,8 @@ __all__ = ("MissedFrames",)
 #: Bytes of frames in one answer. A larger frame is not sent again.
 PAGE_BYTES_MAX: Final = 600 * 1024
 #: Answers to one reader: at once, and again each second.
-PAGES_MAX: Final = 64
+PAGES_MAX: Final = 128
 PAGES_PER_S: Final = 2
-
-
-class _Page(msgspec.Struct):
-    #: the frames of each `FORM ADDRESS`
-    frames: dict[str, list[bytes]]
-    #: the number of the frame with which the next page begins; 0 after the last one
-    next: int
 
 
 class MissedFrames:
@@ -58,9 +50,9 @@ class MissedFrames:
         self._paused: dict[IncomingBridge, set[Producer]] = {}
         self._job: asyncio.Task[None] | None = None
         runtime.transport.on_event(self._on_transport_event)
-        responder.answers("frames", self.answer)
+        responder.serve(FRAMES, self.answer)
 
-    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer(self, sender: Identity, query: FramesQuery) -> FramePage:
         """Answer `frames`: a page of those `after` an event of each route. Only what was sent while the sender read the route.
 
         :raises FrameRejected: with reason `limit` if it asks too often, `route` if it names something else than a route
@@ -68,14 +60,14 @@ class MissedFrames:
         runtime = self._runtime
         self._pages.spend(sender.tag, 1, runtime.clock.mono_ns())
         wanted: dict[str, tuple[str, int, int]] = {}
-        for use in runtime.claims.used(sender, args["after"]):
+        for use in runtime.claims.used(sender, query.after):
             since_ms = runtime.directory.uses_since_ms(sender.tag, str(use))
-            if since_ms is not None and args["incarnation"] == runtime.graph.incarnation.hex():
+            if since_ms is not None and query.incarnation == runtime.graph.incarnation:
                 subject = runtime.subjects.route(use.form, Address.parse(use.address))
-                wanted[subject] = str(use), int(args["after"][str(use)]), since_ms
-        frames = dict[str, list[str]]()
+                wanted[subject] = str(use), query.after[str(use)], since_ms
+        frames = dict[str, list[bytes]]()
         size = 0
-        for number, frame in self._bridges.sent.numbered(int(args["first"])):
+        for number, frame in self._bridges.sent.numbered(query.first):
             text, after, since_ms = wanted.get(frame.subject, ("", 0, 0))
             if (
                 text
@@ -85,9 +77,9 @@ class MissedFrames:
             ):
                 size += len(frame.data) + len(text)
                 if frames and size > PAGE_BYTES_MAX:
-                    return {"frames": frames, "next": number}
-                frames.setdefault(text, []).append(b64encode(frame.data).decode())
-        return {"frames": frames, "next": 0}
+                    return FramePage(frames, number)
+                frames.setdefault(text, []).append(frame.data)
+        return FramePage(frames, 0)
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind == "disconnected":
@@ -121,21 +113,29 @@ class MissedFrames:
 
     async def _fetch(self, producer: Producer) -> None:
         bridges = {bridge.use: bridge for bridge, producers in self._paused.items() if producer in producers}
-        after = {
-            use: seq for use, bridge in bridges.items() if (seq := bridge.position(producer)) is not None
-        }
-        args = {"incarnation": producer.incarnation.hex(), "after": after, "first": 0}
+        after = [
+            (use, seq) for use, bridge in bridges.items() if (seq := bridge.position(producer)) is not None
+        ]
         owner = self._runtime.directory.lookup(producer.tag)
-        with contextlib.suppress(TimeoutError, MeshfoldError, msgspec.ValidationError):
+        if owner is None:
+            return
+        with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout(HOLD_S):
-                while after and owner is not None:
-                    page = msgspec.convert(await ask_when_back(self._requester, owner, "frames", args), _Page)
-                    for use in page.frames.keys() & bridges.keys():
-                        subject = self._runtime.subjects.route(bridges[use].form, bridges[use].route.addr)
-                        bridges[use].insert(Message(subject, frame) for frame in page.frames[use])
-                    if not page.next:
-                        return
-                    args["first"] = page.next
+                for routes in pages(after):
+                    await self._fetch_routes(owner, FramesQuery(producer.incarnation, dict(routes)), bridges)
+
+    async def _fetch_routes(
+        self, owner: Identity, query: FramesQuery, bridges: dict[str, IncomingBridge]
+    ) -> None:
+        """Fetch all frames for a query, and pass them to their bridges, which are given by `FORM ADDRESS`."""
+        while True:
+            page = await ask_when_back(self._requester, owner, FRAMES, query)
+            for use in page.frames.keys() & query.after.keys():
+                subject = self._runtime.subjects.route(bridges[use].form, bridges[use].route.addr)
+                bridges[use].insert(Message(subject, frame) for frame in page.frames[use])
+            if not page.next:
+                return
+            query = FramesQuery(query.incarnation, query.after, page.next)
 
     async def _continue(self, bridge: IncomingBridge, fetches: list[asyncio.Task[None]]) -> None:
         try:

@@ -18,11 +18,13 @@ from typing import Any
 from meshfold.core import EdgeCounters, Route, Tracing
 from meshfold.core.errors import TooLarge
 from meshfold.core.model.policy import FlowPolicy
+from meshfold.mesh.live.activity import Activity
 from meshfold.mesh.live.base import Bridge
 from meshfold.mesh.live.credit_receiver import CreditReceiver
 from meshfold.mesh.live.sent_frames import SentFrame, SentFrames
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import Checkpoint
+from meshfold.mesh.protocol.live import Beginning
+from meshfold.mesh.protocol.records import SHORT_TEXT_MAX, Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import EventFrame
 
@@ -59,6 +61,7 @@ class OutgoingBridge(Bridge):
         wants_metadata: Callable[[str], bool],
         prepare: Callable[[Route[Any]], Awaitable[None]],
         sent: SentFrames,
+        activity: Activity,
         express: bool,
         flow: FlowPolicy,
         write_server: WriteServer | None,
@@ -102,8 +105,8 @@ class OutgoingBridge(Bridge):
         #: whether events wait until the readers are back after an outage
         self._held = False
         self._repeated = 0
-        #: the last checkpoint, while nothing was published or sent since
-        self._checkpoint: Checkpoint | None = None
+        self._activity = activity
+        self._address = route.address
         self._closing = False
         self._first_seq = 0
         #: when the first events left the tap
@@ -143,7 +146,7 @@ class OutgoingBridge(Bridge):
         elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._pump)
         self._progress_ns = self._clock.mono_ns()
-        self._checkpoint = None
+        self._activity.changed.add(self._address)
 
     def _send_burst(self) -> None:
         """Send the events that followed one that seemed to be alone."""
@@ -167,6 +170,10 @@ class OutgoingBridge(Bridge):
 
     def _on_credit(self) -> None:
         self._credited = self._credit is not None and len(self._credit.credit) > 0
+        if self._credited:
+            self._activity.credited.add(self._address)
+        else:
+            self._activity.credited.discard(self._address)
         self.wake()
 
     def wake(self) -> None:
@@ -176,12 +183,12 @@ class OutgoingBridge(Bridge):
     def hold(self) -> None:
         """Send nothing until `resume`, because the connection was lost."""
         self._held = True
-        self._checkpoint = None
+        self._activity.changed.add(self._address)
 
     def resume(self, missing: list[SentFrame]) -> None:
         """Send again the frames that readers lack, then the events that waited."""
         self._held = False
-        self._checkpoint = None
+        self._activity.changed.add(self._address)
         for frame in missing:
             self._transport.send(frame.subject, frame.data)
         self._repeated += len(missing)
@@ -210,7 +217,7 @@ class OutgoingBridge(Bridge):
 
     def _pump(self) -> None:
         """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
-        self._checkpoint = None
+        self._activity.changed.add(self._address)
         if self._timer is not None or self._held or self._state != "ready" or self._closing:
             return
         now_s = self._loop.time()
@@ -263,7 +270,7 @@ class OutgoingBridge(Bridge):
         self._send(batch, stamp)
         self._sent_seq = batch.last_seq
         self._next_seq = batch.last_seq + 1
-        self._checkpoint = None
+        self._activity.changed.add(self._address)
         if self._credit is not None:
             self._credit.credit.sent(batch.last_seq, len(batch.payload))
         self._alone = batch.count == 1
@@ -321,9 +328,11 @@ class OutgoingBridge(Bridge):
         """The first event that is still to be sent. A new reader has to fetch those before it."""
         return self._next_seq
 
-    def beginning(self) -> tuple[int, int] | None:
+    def beginning(self) -> Beginning | None:
         """The first number that was offered to readers, and how many ms ago."""
-        return None if self._first_ms is None else (self._first_seq, self._clock.mono_ms() - self._first_ms)
+        if self._first_ms is None:
+            return None
+        return Beginning(self._first_seq, self._clock.mono_ms() - self._first_ms)
 
     def _sealed(self, batch: Any, stamp: int) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
         """The frames of a batch, one or several chunks, and a function that returns the frame for readers of metadata.
@@ -363,19 +372,13 @@ class OutgoingBridge(Bridge):
 
     def checkpoint(self) -> Checkpoint:
         """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
-        known = self._checkpoint
-        if known is None or known.pending:
-            known = self._checkpoint = self._count_now()
-        return known
-
-    def _count_now(self) -> Checkpoint:
         published = self._graph.flow.published(self.route)
         counters = self._counted()
         generation, frame_ctr = self._sealer.standing(self.route.addr)
         return Checkpoint(
             address=self.route.addr.text,
-            schema=self.route.schema.descriptor(),
-            secrecy=self.route.secrecy,
+            schema_id=self.route.schema.id,
+            schema_name=self.route.schema.name[:SHORT_TEXT_MAX],
             published=published,
             first_seq=self._first_seq,
             offered=counters.offered,
@@ -436,7 +439,7 @@ class OutgoingBridge(Bridge):
             return
         self._state = "closed"
         self._held = False
-        self._checkpoint = None
+        self._activity.changed.add(self._address)
         last = self._tap.counters()
         self._tap.close()
         # For the last heartbeat: events that could not be sent are lost with the tap.

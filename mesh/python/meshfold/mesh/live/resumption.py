@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.core.ports import TransportEvent
@@ -22,6 +20,9 @@ from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.sent_frames import KEPT_MS, SentFrame
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.live import POSITIONS, Positions, PositionsQuery
+from meshfold.mesh.protocol.paging import pages
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import Identity
@@ -30,8 +31,7 @@ __all__ = ("HOLD_S", "Resumption", "ask_when_back")
 
 #: Seconds that a route waits for its readers after the connection is back.
 HOLD_S: Final = 5.0
-#: Timeout of one query, and the pause before the next one, in seconds.
-ASK_S: Final = 2.0
+#: Seconds between two queries.
 PAUSE_S: Final = 0.1
 #: Seconds that a stopping node with readers waits for its connection.
 CLOSE_S: Final = 3.0
@@ -43,12 +43,12 @@ _Positions = dict[str, int]
 
 
 async def ask_when_back(
-    requester: Requester, node: Identity, command: str, args: dict[str, Any]
-) -> dict[str, Any]:
+    requester: Requester, node: Identity, call: Call[RequestT, AnswerT], request: RequestT
+) -> AnswerT:
     """Ask a node until it answers. The caller limits the time."""
     while True:
         with contextlib.suppress(TransportTimeout):
-            return await requester.ask(node, command, args, ASK_S)
+            return await requester.ask(node, call, request)
         await asyncio.sleep(PAUSE_S)
 
 
@@ -65,13 +65,14 @@ class Resumption:
         self._held: dict[OutgoingBridge, set[bytes]] = {}
         self._job: asyncio.Task[None] | None = None
         runtime.transport.on_event(self._on_transport_event)
-        responder.answers("positions", self.answer)
+        responder.serve(POSITIONS, self.answer)
 
-    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `positions`: the last event that is here of each route of the sender."""
-        producer = Producer(sender.tag, bytes.fromhex(args["incarnation"]))
-        found = {bridge.use: bridge.position(producer) for bridge in self._bridges.incoming.values()}
-        return {use: seq for use, seq in found.items() if seq is not None}
+    async def answer(self, sender: Identity, query: PositionsQuery) -> Positions:
+        """Answer `positions`: the last event that is here of some routes of the sender."""
+        producer = Producer(sender.tag, query.incarnation)
+        bridges = filter(None, map(self._bridges.incoming.get, query.addresses))
+        last_seqs = {bridge.use: bridge.position(producer) for bridge in bridges}
+        return Positions({use: seq for use, seq in last_seqs.items() if seq is not None})
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind == "disconnected":
@@ -95,22 +96,30 @@ class Resumption:
     async def _resume(self) -> None:
         sent = self._bridges.sent.by_subject(self._runtime.clock.now_ms())
         async with asyncio.TaskGroup() as group:
-            readers = {tag for tags in self._held.values() for tag in tags}
-            asked = {tag: group.create_task(self._positions(tag)) for tag in readers}
+            asked = {tag: group.create_task(self._positions(tag, read)) for tag, read in self._read().items()}
             for bridge, tags in self._held.items():
                 group.create_task(self._resume_one(bridge, [asked[tag] for tag in tags], sent))
 
-    async def _positions(self, tag: bytes) -> _Positions:
-        """Ask a reader until it answers. Empty if it does not in time, or not properly."""
+    def _read(self) -> dict[bytes, list[str]]:
+        """The addresses of the held routes, by reader."""
+        addresses: dict[bytes, list[str]] = {}
+        for bridge, tags in self._held.items():
+            for tag in tags:
+                addresses.setdefault(tag, []).append(bridge.route.address)
+        return addresses
+
+    async def _positions(self, tag: bytes, addresses: list[str]) -> _Positions:
+        """Ask a reader until it answers. Routes are missing for which it does not in time, or not properly."""
         reader = self._runtime.directory.lookup(tag)
-        args = {"incarnation": self._runtime.graph.incarnation.hex()}
-        with contextlib.suppress(TimeoutError, MeshfoldError, msgspec.ValidationError):
+        positions: _Positions = {}
+        if reader is None:
+            return positions
+        with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout(HOLD_S):
-                if reader is not None:
-                    return msgspec.convert(
-                        await ask_when_back(self._requester, reader, "positions", args), _Positions
-                    )
-        return {}
+                for page in pages(addresses):
+                    query = PositionsQuery(self._runtime.graph.incarnation, page)
+                    positions |= (await ask_when_back(self._requester, reader, POSITIONS, query)).last_seqs
+        return positions
 
     async def _resume_one(
         self, bridge: OutgoingBridge, asked: list[asyncio.Task[_Positions]], sent: dict[str, list[SentFrame]]

@@ -7,27 +7,29 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from base64 import b64decode
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.protocol.live import (
+    RETAINED,
+    Beginning,
+    EventPart,
+    RetainedQuery,
+    RetainedRoute,
+    WantedRoute,
+)
+from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold.mesh.rpc.requester import Requester
 
-__all__ = ("ROUTES_MAX", "Retained", "RetainedClient", "RetainedEvent")
+__all__ = ("Retained", "RetainedClient", "RetainedEvent")
 
-#: Routes in one query.
-ROUTES_MAX: Final = 1024
-#: Timeout of one query, in seconds.
-ANSWER_S: Final = 3.0
 #: If a grant limits the rate, the values arrive in parts: seconds before the next query, and for all of them.
 PAUSE_S: Final = 0.25
 FETCH_S: Final = 10.0
-#: The largest sequence number of an event.
-SEQ_MAX: Final = 2**63 - 1
 #: The largest event that is accepted, with its metadata. No frame can have a larger one.
 EVENT_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -62,8 +64,8 @@ class Retained:
     next_seq: int = 1
     #: in the order of their numbers
     events: list[RetainedEvent] = field(default_factory=list[RetainedEvent])
-    #: the first number that it sent live, and how many ms before its answer; None if that is unknown
-    began: tuple[int, int] | None = None
+    #: None if that is unknown
+    began: Beginning | None = None
 
 
 @dataclass(slots=True)
@@ -80,7 +82,7 @@ class _Fetch:
     part: bytearray = field(default_factory=bytearray)
     part_seq: int = 0
 
-    def take(self, incarnation: bytes, row: dict[str, Any]) -> bool:
+    def take(self, incarnation: bytes, row: RetainedRoute) -> bool:
         """Apply one answer. Return whether it was the last.
 
         :raises FrameRejected: with reason `decode` if it does not continue what has arrived
@@ -91,35 +93,32 @@ class _Fetch:
             self.after = 0
             self.part_seq = 0
             self.part.clear()
-        for seq, at, size, data in row["parts"]:
-            self._add(int(seq), int(at), int(size), b64decode(data))
-        self.found.schema_id = bytes.fromhex(row["schema"])
-        self.found.next_seq = max(1, int(row["next"]))
-        if self.found.next_seq > SEQ_MAX or self.after > SEQ_MAX:
-            raise FrameRejected("decode", "a retained value with a sequence number that is too large")
-        if row.get("began"):
-            first_seq, age_ms = map(int, row["began"])
-            self.found.began = max(1, first_seq), age_ms
-        return not row["more"]
+        for part in row.parts:
+            self._add(part)
+        self.found.schema_id = row.schema_id
+        self.found.next_seq = max(1, row.next_seq)
+        if row.began is not None:
+            self.found.began = Beginning(max(1, row.began.first_seq), row.began.age_ms)
+        return not row.more
 
-    def _add(self, seq: int, at: int, size: int, data: bytes) -> None:
-        if at == 0:
-            self.part_seq = seq
+    def _add(self, part: EventPart) -> None:
+        if part.offset == 0:
+            self.part_seq = part.seq
             self.part.clear()
-        if seq <= self.after or seq != self.part_seq or at != len(self.part):
+        if part.seq <= self.after or part.seq != self.part_seq or part.offset != len(self.part):
             raise FrameRejected("decode", "retained values out of order")
-        if not 4 <= size <= EVENT_BYTES_MAX or not data or at + len(data) > size:
+        if not 4 <= part.size <= EVENT_BYTES_MAX or not part.data or part.offset + len(part.data) > part.size:
             raise FrameRejected("decode", "a retained value of a wrong size")
-        self.part += data
-        if len(self.part) == size:
-            self.found.events.append(RetainedEvent.parse(seq, bytes(self.part)))
-            self.after = seq
+        self.part += part.data
+        if len(self.part) == part.size:
+            self.found.events.append(RetainedEvent.parse(part.seq, bytes(self.part)))
+            self.after = part.seq
             self.part_seq = 0
             self.part.clear()
 
-    def query(self) -> list[Any]:
-        """Its row of the next query."""
-        return [self.address, self.form, self.after, self.part_seq, len(self.part)]
+    def query(self) -> WantedRoute:
+        """Its entry in the next query."""
+        return WantedRoute(self.address, self.form, self.after, self.part_seq, len(self.part))
 
     def fail(self, error: MeshfoldError) -> None:
         """End it with an error."""
@@ -158,7 +157,7 @@ class RetainedClient:
         """Query an owner until its queue is empty."""
         try:
             while queue:
-                batch = [queue.popleft() for _ in range(min(ROUTES_MAX, len(queue)))]
+                batch = [queue.popleft() for _ in range(min(PAGE_ROUTES_MAX, len(queue)))]
                 try:
                     await self._query(owner, batch, queue)
                 except MeshfoldError as error:
@@ -173,21 +172,21 @@ class RetainedClient:
         identity = self._directory.lookup(owner)
         if identity is None:
             raise TransportTimeout("the owner is not known yet", timeout_s=0)
-        args = {"routes": [fetch.query() for fetch in batch]}
-        answer = await self._requester.ask(identity, "retained", args, ANSWER_S)
+        query = RetainedQuery([fetch.query() for fetch in batch])
+        answer = await self._requester.ask(identity, RETAINED, query)
+        if len(answer.routes) != len(batch):
+            raise FrameRejected("decode", "no answer about retained values")
         progress = False
-        for fetch, row in zip(batch, _rows(answer, len(batch)), strict=True):
+        for fetch, row in zip(batch, answer.routes, strict=True):
             try:
-                if row.get("denied"):
-                    raise FrameRejected("grant", str(row["denied"]))
+                if row.denied:
+                    raise FrameRejected("grant", row.denied)
                 before = fetch.after, len(fetch.part)
-                done = fetch.take(bytes.fromhex(answer["incarnation"]), row)
+                done = fetch.take(answer.incarnation, row)
             except FrameRejected as error:
                 fetch.fail(error)
-            except (KeyError, TypeError, ValueError) as error:
-                fetch.fail(FrameRejected("decode", f"retained values: {error}"))
             else:
-                progress |= before != (fetch.after, len(fetch.part))
+                progress |= done or before != (fetch.after, len(fetch.part))
                 self._continue(fetch, queue, done=done)
         if queue and not progress:
             await asyncio.sleep(PAUSE_S)
@@ -205,10 +204,3 @@ class RetainedClient:
     async def close(self) -> None:
         """Cancel the queries."""
         await self._jobs.close()
-
-
-def _rows(answer: dict[str, Any], count: int) -> list[dict[str, Any]]:
-    rows = answer.get("routes")
-    if not isinstance(rows, list) or len(rows) != count or not all(isinstance(one, dict) for one in rows):
-        raise FrameRejected("decode", "no answer about retained values")
-    return rows

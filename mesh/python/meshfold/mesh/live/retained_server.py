@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold._native import pack_newest
-from meshfold.core import Address
-from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Decision
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.outgoing import OutgoingBridge
-from meshfold.mesh.live.retained_client import ROUTES_MAX
+from meshfold.mesh.member.route_claims import USES, parse_address
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.live import (
+    RETAINED,
+    EventPart,
+    RetainedAnswer,
+    RetainedQuery,
+    RetainedRoute,
+    WantedRoute,
+)
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import CaveatKind, Identity
 
@@ -22,43 +28,13 @@ __all__ = ("RetainedServer",)
 
 #: Bytes of events in one answer, each counted with `EVENT_BYTES` more: as JSON they fit one control frame.
 ANSWER_BYTES_MAX: Final = 480 * 1024
-EVENT_BYTES: Final = 32
-
-
-@dataclass(frozen=True, slots=True)
-class _Query:
-    """One route of a query, and where the reader wants to continue."""
-
-    address: Address
-    #: PAYLOAD_OPEN for whole events, META_READ for metadata
-    action: Action
-    #: number of the last event that the reader has
-    after: int
-    #: number of an event that the reader has in part, and how many bytes of it
-    part_seq: int
-    part_bytes: int
-
-    @classmethod
-    def parse(cls, row: Any) -> _Query:
-        """Read a row of the query.
-
-        :raises FrameRejected: with reason `decode` if it is malformed
-        """
-        try:
-            text, form, *numbers = row
-            after, part_seq, part_bytes = map(int, numbers)
-            if min(after, part_seq, part_bytes) < 0 or max(after, part_seq, part_bytes) >= 2**63:
-                raise ValueError("numbers")
-            action = Action.PAYLOAD_OPEN if form == "d" else Action.META_READ
-            return cls(Address.parse(str(text)), action, after, part_seq, part_bytes)
-        except (TypeError, ValueError, MeshfoldError):
-            raise FrameRejected("decode", "a question about retained values") from None
+EVENT_BYTES: Final = 64
 
 
 class _Page(NamedTuple):
-    """The events of one route that fit an answer: (number, offset, size, bytes) each."""
+    """The events of one route that fit an answer."""
 
-    parts: list[list[Any]]
+    parts: list[EventPart]
     more: bool
     size: int
 
@@ -69,57 +45,64 @@ class RetainedServer:
     def __init__(self, runtime: Runtime, responder: Responder, bridges: Bridges) -> None:
         self._runtime = runtime
         self._bridges = bridges
-        responder.answers("retained", self.retained)
+        responder.serve(RETAINED, self.retained)
 
-    async def retained(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def retained(self, sender: Identity, query: RetainedQuery) -> RetainedAnswer:
         """Answer `retained`: for each route the events after a number, as far as they fit.
 
-        :raises FrameRejected: with reason `decode` if the query is malformed, `limit` for too many routes without a grant
+        :raises FrameRejected: with reason `decode` if it names something else than a route, `limit` for too many routes without a grant
         """
-        asked = args.get("routes")
-        if not isinstance(asked, list) or len(asked) > ROUTES_MAX:
-            raise FrameRejected("decode", "a question about retained values")
         left = ANSWER_BYTES_MAX
-        rows: list[dict[str, Any]] = []
-        for one in asked:
-            row, size = self._row(sender, _Query.parse(one), left)
+        rows: list[RetainedRoute] = []
+        for wanted in query.routes:
+            row, size = self._row(sender, wanted, left)
             rows.append(row)
             left -= size
-        return {"incarnation": self._runtime.graph.incarnation.hex(), "routes": rows}
+        return RetainedAnswer(self._runtime.graph.incarnation, rows)
 
-    def _row(self, sender: Identity, query: _Query, left: int) -> tuple[dict[str, Any], int]:
+    def _row(self, sender: Identity, query: WantedRoute, left: int) -> tuple[RetainedRoute, int]:
         runtime = self._runtime
-        address = query.address
+        action = USES[query.form]
+        try:
+            address = parse_address(query.address)
+        except WiringError:
+            raise FrameRejected("decode", "a question about retained values") from None
         # The grant is checked first: who may not read a route does not learn whether it is shared.
-        if not runtime.book.decide(sender.tag, query.action, address).allowed:
+        if not runtime.book.decide(sender.tag, action, address).allowed:
             runtime.claims.refuse(sender)
-            return {"denied": f"{sender.name} may not {query.action.name} {address.short}"}, 0
+            return RetainedRoute(denied=f"{sender.name} may not {action.name} {address.short}"), 0
         bridge = self._bridges.outgoing.get(address.text)
         if bridge is None or bridge.state == "closed":
-            return {"denied": f"{runtime.name} does not share {address.short}"}, 0
+            return RetainedRoute(denied=f"{runtime.name} does not share {address.short}"), 0
         bridge.on_demand = False
-        if query.action is Action.META_READ:
+        if action is Action.META_READ:
             bridge.metadata_requested()
         page = self._page(sender, query, bridge, left) if bridge.sends_retained else _Page([], False, 0)
-        schema = bridge.route.schema.id.hex()
-        row = {"schema": schema, "parts": page.parts, "next": bridge.next_seq, "more": page.more}
-        return row | {"began": bridge.beginning()}, page.size
+        row = RetainedRoute(
+            schema_id=bridge.route.schema.id,
+            parts=page.parts,
+            next_seq=bridge.next_seq,
+            more=page.more,
+            began=bridge.beginning(),
+        )
+        return row, page.size
 
-    def _page(self, sender: Identity, query: _Query, bridge: OutgoingBridge, left: int) -> _Page:
+    def _page(self, sender: Identity, query: WantedRoute, bridge: OutgoingBridge, left: int) -> _Page:
+        action = USES[query.form]
         book = self._runtime.book
         address = bridge.route.addr
         next_seq = bridge.next_seq
-        decision = book.decide(sender.tag, query.action, address)
+        decision = book.decide(sender.tag, action, address)
         values, more = pack_newest(
             self._runtime.graph,
             bridge.route,
             query.after,
-            book.opens_since(sender.tag, query.action, address) * 1_000_000,
+            book.opens_since(sender.tag, action, address) * 1_000_000,
             max(0, left),
-            query.action is Action.PAYLOAD_OPEN,
+            action is Action.PAYLOAD_OPEN,
             next((limit for kind, limit in decision.limits if kind == CaveatKind.OPEN_BYTES), None),
         )
-        parts: list[list[Any]] = []
+        parts: list[EventPart] = []
         size = 0
         for seq, meta, payload in values:
             if seq >= next_seq:
@@ -130,7 +113,7 @@ class RetainedServer:
             if start == 0 and not self._spend(decision, len(payload)):
                 return _Page(parts, True, size)
             part = data[start : start + max(1, left - size)]
-            parts.append([seq, start, len(data), part])
+            parts.append(EventPart(seq, start, len(data), part))
             size += len(part) + EVENT_BYTES
             more |= start + len(part) < len(data)
         return _Page(parts, more, size)

@@ -7,14 +7,14 @@ alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not a 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 
 from msgspec import structs
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.protocol.records import Heartbeat
+from meshfold.mesh.protocol.records import Difference, Heartbeat
 from meshfold.security import Identity, IssuerCertificate, Trust, WrapRecord
 
 __all__ = ("Directory", "Member")
@@ -184,7 +184,9 @@ class Directory:
         found = [one for one in self._identities.values() if one.name == name and one.node_pub not in revoked]
         return max(found, key=lambda one: one.not_before_ms, default=None)
 
-    def heard(self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat) -> bool:
+    def heard(
+        self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
+    ) -> bool:
         """Store a heartbeat. Return whether the incarnation is new. An older heartbeat of the same one is ignored."""
         last = self._seen.get(tag)
         fresh = last is None or last.incarnation != incarnation
@@ -201,19 +203,23 @@ class Directory:
         if last is None or fresh or heartbeat.closing or now_ns - last.at_mono_ns > MEMBER_TIMEOUT_S * 1e9:
             self.revision += 1
         before = None if last is None else last.heartbeat
-        if before is None or before.routes is not heartbeat.routes or before.reads is not heartbeat.reads:
-            self._index(tag, _named(before), _named(heartbeat))
+        if difference is not None and not heartbeat.brief and _same_lists(before, difference.before):
+            self._index(tag, difference.gone, [*difference.shared, *difference.reads])
+        elif not _same_lists(before, heartbeat):
+            named_before = _named(before)
+            named_now = _named(heartbeat)
+            self._index(tag, named_before - named_now, named_now - named_before)
         self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, heartbeat.closing, routes_ns)
         return fresh
 
-    def _index(self, tag: bytes, before: set[str], now: set[str]) -> None:
-        self.revision += before != now
-        for name in now - before:
-            self._naming.setdefault(name, {})[tag] = self._clock.now_ms()
-        for name in before - now:
-            del self._naming[name][tag]
-            if not self._naming[name]:
+    def _index(self, tag: bytes, gone: Collection[str], new: Collection[str]) -> None:
+        self.revision += bool(gone or new)
+        for name in gone:
+            tags = self._naming.get(name, {})
+            if tags.pop(tag, None) is not None and not tags:
                 del self._naming[name]
+        for name in new:
+            self._naming.setdefault(name, {})[tag] = self._clock.now_ms()
 
     def owners(self, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
         """The tags of the nodes that share a route, were heard within a time, and have not closed."""
@@ -286,6 +292,11 @@ class Directory:
 
     def _age_s(self, seen: _Seen) -> float:
         return (self._clock.mono_ns() - seen.at_mono_ns) / 1e9
+
+
+def _same_lists(known: Heartbeat | None, other: Heartbeat) -> bool:
+    """Whether two heartbeats have the very same lists of routes and uses."""
+    return known is not None and known.routes is other.routes and known.reads is other.reads
 
 
 def _named(heartbeat: Heartbeat | None) -> set[str]:

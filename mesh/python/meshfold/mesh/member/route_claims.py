@@ -2,7 +2,7 @@
 
 A node may name any number of routes, and a check takes much longer than naming one. So each new route uses up an allowance of the
 node, and a route without a grant also a smaller one. Once an allowance is spent, the rest of the list is not checked. Granted routes
-are remembered, because heartbeats name them again.
+are remembered, because heartbeats name them again: for as long as the node holds the right that allowed them, in any grant.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from typing import Final, NamedTuple
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.security import GrantBook, Identity
 from meshfold.security.allowance import Allowance
+from meshfold.security.capability import Capability, pattern_covers
 
 __all__ = ("RouteClaims", "RouteUse", "parse_address")
 
@@ -27,15 +29,14 @@ USES: Final = {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN, "w": Action.WRIT
 REFUSED_MAX: Final = 1024
 REFUSED_PER_S: Final = 128
 #: New routes that are checked for one node: at once, and again each second.
-CHECKED_MAX: Final = 2048
-CHECKED_PER_S: Final = 512
-#: Granted routes that are remembered of one node, the number of nodes, and for how many seconds, because grants expire.
-KNOWN_EACH_MAX: Final = 16_384
+CHECKED_MAX: Final = 4096
+CHECKED_PER_S: Final = 2048
+#: Granted routes that are remembered of one node, and the number of nodes.
+KNOWN_EACH_MAX: Final = 3 * ROUTES_MAX
 KNOWN_NODES_MAX: Final = 1024
-KNOWN_S: Final = 60.0
 
 
-@lru_cache(maxsize=KNOWN_EACH_MAX)
+@lru_cache(maxsize=2 * ROUTES_MAX)
 def parse_address(text: str) -> Address:
     """As `Address.parse`. Cached, because heartbeats name the same routes again and again."""
     return Address.parse(text)
@@ -45,10 +46,23 @@ def parse_address(text: str) -> Address:
 class _Known:
     """The claims of a node that were granted."""
 
-    #: policy epoch and grants for which they were checked
-    standing: tuple[int, frozenset[bytes]]
-    until_ns: int
-    routes: set[tuple[Action, str]] = field(default_factory=set[tuple[Action, str]])
+    #: the capabilities of its valid grants
+    rights: frozenset[Capability] = frozenset()
+    #: with the right that allows each
+    routes: dict[tuple[Action, str], Capability] = field(default_factory=dict[tuple[Action, str], Capability])
+
+    def add(self, action: Action, address: str) -> None:
+        """Remember a claim that was granted."""
+        for right in self.rights if len(self.routes) < KNOWN_EACH_MAX else ():
+            if right.actions & action and pattern_covers(right.pattern, address):
+                self.routes[action, address] = right
+                return
+
+    def keep_for(self, rights: frozenset[Capability]) -> None:
+        """Forget the claims whose right the node holds no more."""
+        if not self.rights <= rights:
+            self.routes = {claim: right for claim, right in self.routes.items() if right in rights}
+        self.rights = rights
 
 
 class RouteUse(NamedTuple):
@@ -86,13 +100,13 @@ class RouteClaims:
         claims = (RouteUse("", address) for address in addresses)
         return [claim.address for claim in self._granted(owner, claims)]
 
-    def used(self, user: Identity, uses: Iterable[object]) -> list[RouteUse]:
+    def used(self, user: Identity, uses: Iterable[str]) -> list[RouteUse]:
         """Return the uses that the node holds a grant for.
 
         :param uses: `FORM ADDRESS` texts; those of unknown forms are left out
         :raises FrameRejected: with reason `route` if one does not name an address
         """
-        claims = (RouteUse.parse(str(one)) for one in uses)
+        claims = (RouteUse.parse(use) for use in uses)
         return list(self._granted(user, (claim for claim in claims if claim.form in USES)))
 
     def refuse(self, node: Identity) -> None:
@@ -102,23 +116,22 @@ class RouteClaims:
         """
         self._refused.spend(node.tag, 1, self._mono_ns())
 
-    def _known_of(self, tag: bytes) -> set[tuple[Action, str]]:
-        """The remembered routes of a node. They are dropped when its grants or the policy change, and after `KNOWN_S`."""
-        now_ns = self._mono_ns()
-        standing = self._book.standing_of(tag)
-        known = self._known.pop(tag, None)
-        if known is None or known.standing != standing or now_ns > known.until_ns:
-            known = _Known(standing, now_ns + int(KNOWN_S * 1e9))
+    def _known_of(self, tag: bytes) -> _Known:
+        """The remembered routes of a node, as far as its grants allow them now."""
+        known = self._known.pop(tag, None) or _Known()
+        known.keep_for(
+            frozenset(right for grant in self._book.grants_of(tag) for right in grant.capabilities)
+        )
         self._known[tag] = known
         if len(self._known) > KNOWN_NODES_MAX:
             self._known.popitem(last=False)
-        return known.routes
+        return known
 
     def _granted(self, node: Identity, claims: Iterable[RouteUse]) -> Iterator[RouteUse]:
         known = self._known_of(node.tag)
         for claim in claims:
             action = USES.get(claim.form, Action.OWN)
-            if (action, claim.address) in known:
+            if (action, claim.address) in known.routes:
                 yield claim
                 continue
             try:
@@ -131,8 +144,7 @@ class RouteClaims:
             except WiringError as error:
                 raise FrameRejected("route", str(error)) from None
             if allowed:
-                if len(known) < KNOWN_EACH_MAX:
-                    known.add((action, claim.address))
+                known.add(action, claim.address)
                 yield claim
                 continue
             try:

@@ -79,6 +79,7 @@ class BridgeFactory:
         )
         runtime.require(Action.OWN, route)
         self._policy_sync.require_fresh()
+        self._bridges.check_room_to_share(route)
         bridge = OutgoingBridge(
             runtime,
             route,
@@ -86,12 +87,13 @@ class BridgeFactory:
             wants_metadata=self._contacts.wants_metadata,
             prepare=self._prepare,
             sent=self._bridges.sent,
+            activity=self._bridges.activity,
             express=express,
             flow=policy,
             write_server=self._write_server(route, fence),
         )
         self._keyed.pop(route.address, None)
-        self._bridges.outgoing[route.address] = bridge
+        self._bridges.add_outgoing(bridge)
         return bridge
 
     def limit_grace(self, route: Route[Any], seconds: float) -> None:
@@ -110,7 +112,7 @@ class BridgeFactory:
     async def _prepare(self, route: Route[Any]) -> None:
         """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
         await self._runtime.wait_for_login()
-        await self._discovery.announced()
+        await self._discovery.announced(route.address)
         bridge = self._bridges.outgoing.get(route.address)
         if bridge is not None and bridge.on_demand and self._contacts.has_reader(route.address):
             bridge.on_demand = False
@@ -161,9 +163,15 @@ class BridgeFactory:
         self._policy_sync.require_fresh()
         may_open = runtime.book.probe(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
         form: Literal["d", "m"] = "d" if may_open else "m"
+        self._bridges.check_room_to_read(route)
         bridge = IncomingBridge(
-            runtime, route, form=form, policy_sync=self._policy_sync, retained=self._retained
+            runtime,
+            route,
+            form=form,
+            policy_sync=self._policy_sync,
+            retained=self._retained,
+            on_end=self._bridges.uses_changed,
         )
-        self._bridges.incoming[route.address] = bridge
+        self._bridges.add_incoming(bridge)
         runtime.loop.call_soon_threadsafe(self._discovery.seek)
         return bridge

@@ -244,8 +244,8 @@ class Node:
         :raises ConfigError: if `grace` is too short or too long
         :raises NoQuorum: if no voter was heard within the mesh's grace period
         :raises GrantDenied: if this node holds no grant with OWN on the route
-        :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, or a bridge does not
-            support the flow
+        :raises WiringError: if an option does not fit the contract, the route takes no requests and has a fence, a bridge does not
+            support the flow, or this node has shared 16,384 routes
         """
         self._check_contract(contract)
         if grace is not None:
@@ -301,7 +301,8 @@ class Node:
             grants on `link-SITE/OWNER/>` apply. With `SITE@FINGERPRINT` only that mesh's producers are accepted
         :raises ConfigError: if `site` is not a valid name
         :raises GrantDenied: if this node holds no grant with META_READ on the route
-        :raises WiringError: if an option does not fit the contract, or this node reads the route with other options
+        :raises WiringError: if an option does not fit the contract, this node reads the route with other options, or it reads
+            16,384 routes live
         """
         if contract in (None, "at_most_once") and (name, since, site) == (None, None, None):
             return self._running().bridge_factory.read(r)

@@ -19,7 +19,6 @@ from meshfold.mesh.member.directory import MEMBER_TIMEOUT_S
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
-from meshfold.security import Identity
 
 __all__ = ("Addressed", "Contacts")
 
@@ -27,8 +26,6 @@ __all__ = ("Addressed", "Contacts")
 SILENT_S: Final = 60.0
 #: Contacts that share one sealed heartbeat, if they use the same routes.
 RECIPIENTS_MAX: Final = 32
-#: Nodes without heartbeats of their own that may follow an owner at once.
-FOLLOWERS_MAX: Final = 256
 #: Who gets what is worked out again after this time, because grants expire and contacts fall silent.
 PLAN_MS: Final = 30_000
 
@@ -45,15 +42,11 @@ class _Part(NamedTuple):
 
     #: where their routes are in the whole heartbeat
     places: list[int]
+    routes: list[Checkpoint]
     reads: list[str]
     grants: list[bytes]
     heard: dict[str, bytes]
     subjects: tuple[str, ...]
-
-
-class _Follower(NamedTuple):
-    asked_ns: int
-    uses: list[RouteUse]
 
 
 class Contacts:
@@ -62,10 +55,14 @@ class Contacts:
     def __init__(self, runtime: Runtime, bridges: Bridges) -> None:
         self._runtime = runtime
         self._bridges = bridges
-        #: contacts that the voters introduced and that may not have sent a heartbeat yet, with their uses of our routes
-        self.introduced: dict[bytes, list[RouteUse]] = {}
-        #: nodes that send no heartbeats and ask for ours, by tag
-        self._followers: dict[bytes, _Follower] = {}
+        #: contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes that concern both of
+        #: us. The form is empty for a route that the contact owns.
+        self.introduced: dict[bytes, set[RouteUse]] = {}
+        #: when a node that sends no heartbeats last said that it reads the metadata of a shared route, by address
+        self._metadata_asked_ns: dict[str, int] = {}
+        #: the routes of our last heartbeat, and their addresses
+        self._routes: list[Checkpoint] = []
+        self._addresses: list[str] = []
         #: recipients of the last heartbeat
         self._addressed: set[bytes] = set()
         self._parts: list[_Part] = []
@@ -82,8 +79,7 @@ class Contacts:
         runtime = self._runtime
         own = self._runtime.identity.tag
         voters = [one.tag for one in runtime.voters]
-        for places, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
-            routes = [heartbeat.routes[place] for place in places]
+        for _, routes, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
             part = structs.replace(heartbeat, routes=routes, reads=reads, grants=grants, heard=heard)
             yield Addressed(part, subjects)
         whole = structs.replace(heartbeat, heard=runtime.directory.heard_incarnations(voters))
@@ -95,17 +91,28 @@ class Contacts:
     def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
         runtime = self._runtime
         now_ms = self._runtime.clock.mono_ms()
-        ours = [one.address for one in heartbeat.routes], heartbeat.reads, heartbeat.grants
+        counted = heartbeat.routes is not self._routes
+        if counted:
+            self._routes = heartbeat.routes
+            self._addresses = [route.address for route in heartbeat.routes]
+        ours = self._addresses, heartbeat.reads, heartbeat.grants
         theirs = runtime.directory.revision, dict(self.introduced), voters
         basis = ours, theirs, runtime.book.verifications, runtime.policy_epoch
         if basis == self._planned_for and now_ms - self._planned_ms < PLAN_MS:
+            self._planned_for = basis
+            if counted:
+                self._parts = [
+                    part._replace(routes=[heartbeat.routes[place] for place in part.places])
+                    for part in self._parts
+                ]
             return self._parts
         before = self._addressed
         self._parts = self._plan(heartbeat, voters)
         self._planned_for = basis
         self._planned_ms = now_ms
+        former = sorted(before - self._addressed - set(voters))
         # Without this last heartbeat, former contacts would count us as silent.
-        return [*self._parts, *self._split([], [], [], sorted(before - self._addressed - set(voters)))]
+        return [*self._parts, *self._split([], self._cut(heartbeat, [], []), former)]
 
     def _plan(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
         """Work out who gets what."""
@@ -127,7 +134,7 @@ class Contacts:
         parts: list[_Part] = []
         for (routes, reads), tags in groups.items():
             cut = self._cut(heartbeat, [heartbeat.routes[place] for place in routes], list(reads))
-            parts += self._split(list(routes), cut.reads, cut.grants, tags)
+            parts += self._split(list(routes), cut, tags)
         return parts
 
     def _forget(self, tag: bytes) -> None:
@@ -145,14 +152,13 @@ class Contacts:
             self._bridges.producer_ended(tag, incarnation, clean=last.closing)
         directory.forget(tag)
 
-    def _split(
-        self, places: list[int], reads: list[str], grants: list[bytes], tags: list[bytes]
-    ) -> Iterator[_Part]:
+    def _split(self, places: list[int], cut: Heartbeat, tags: list[bytes]) -> Iterator[_Part]:
         runtime = self._runtime
         for at in range(0, len(tags), RECIPIENTS_MAX):
             some = tags[at : at + RECIPIENTS_MAX]
             subjects = tuple(runtime.subjects.beat(runtime.identity.tag, tag) for tag in some)
-            yield _Part(places, reads, grants, runtime.directory.heard_incarnations(some), subjects)
+            heard = runtime.directory.heard_incarnations(some)
+            yield _Part(places, cut.routes, cut.reads, cut.grants, heard, subjects)
 
     def _cut(self, heartbeat: Heartbeat, routes: list[Checkpoint], reads: list[str]) -> Heartbeat:
         """The heartbeat with these routes and uses only, and the grants for them."""
@@ -170,15 +176,13 @@ class Contacts:
                 yield tag, [RouteUse.parse(text) for text in last.reads]
         for tag, uses in self.introduced.items():
             if directory.last(tag) is None or directory.gone(tag, SILENT_S):
-                yield tag, uses
+                yield tag, [use for use in uses if use.form]
 
-    def follow(self, sender: Identity, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
+    def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
         """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""
-        self._followers.pop(sender.tag, None)
-        if uses:
-            self._followers[sender.tag] = _Follower(self._runtime.clock.mono_ns(), uses)
-            if len(self._followers) > FOLLOWERS_MAX:
-                del self._followers[next(iter(self._followers))]
+        for use in uses:
+            if use.form == "m" and use.address in self._bridges.outgoing:
+                self._metadata_asked_ns[use.address] = self._runtime.clock.mono_ns()
         addresses = {use.address for use in uses}
         return self._cut(heartbeat, [one for one in heartbeat.routes if one.address in addresses], [])
 
@@ -192,8 +196,5 @@ class Contacts:
         """Whether a living node reads the metadata of a route without its payloads."""
         if self._runtime.directory.users("m", address):
             return True
-        if not self._followers:
-            return False
-        wanted = RouteUse("m", address)
-        since_ns = self._runtime.clock.mono_ns() - int(MEMBER_TIMEOUT_S * 1e9)
-        return any(one.asked_ns > since_ns and wanted in one.uses for one in self._followers.values())
+        asked_ns = self._metadata_asked_ns.get(address)
+        return asked_ns is not None and self._runtime.clock.mono_ns() - asked_ns < MEMBER_TIMEOUT_S * 1e9

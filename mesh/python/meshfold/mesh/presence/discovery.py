@@ -7,28 +7,29 @@ import contextlib
 from functools import partial
 from typing import Any, Final
 
+from msgspec import structs
+
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import HEARTBEAT_S
-from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.presence.introductions import Introductions
 from meshfold.mesh.presence.member_subscriber import ALIVE_S, Everyone, MemberSubscriber
-from meshfold.mesh.presence.saved_contacts import ContactRow, SavedContacts
+from meshfold.mesh.presence.saved_contacts import SavedContacts
+from meshfold.mesh.protocol.contacts import CONTACTS, HEARTBEAT, ContactPage, FindContacts, Follow
 from meshfold.mesh.protocol.elections import TASK_RUNNER, TaskProducer
-from meshfold.mesh.protocol.records import Heartbeat, decode
+from meshfold.mesh.protocol.paging import pages
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.security import Identity
 
 __all__ = ("Discovery",)
 
-#: Timeout of a query, in seconds.
-ASK_S: Final = 1.0
 #: Seconds between two queries for contacts while a used route has no owner: first, and at most.
 SEEK_S: Final = HEARTBEAT_S
 SEEK_S_MAX: Final = 5.0
@@ -57,8 +58,10 @@ class Discovery:
         self._heartbeats = heartbeats
         self._receiver = receiver
         self._saved = SavedContacts(runtime)
+        self._introductions = Introductions(runtime, bridges, contacts, self._saved, self._ask_for_contacts)
         self.member_list = MemberSubscriber(runtime, partial(self._ask_any, "alive"))
         # A former voter no longer receives all heartbeats, and has to be introduced.
+        runtime.known_voters.on_change(self._introductions.ask_all_again)
         runtime.known_voters.on_change(self.seek)
         self._waiting: list[asyncio.Future[None]] = []
         self._wake = asyncio.Event()
@@ -87,12 +90,13 @@ class Discovery:
         if self._bridges.add_written(address):
             self.seek()
 
-    async def announced(self) -> None:
-        """Return when the voters were told what this node owns and uses now, or did not answer."""
+    async def announced(self, address: str) -> None:
+        """Return when the voters were told that this node shares a route, or did not answer."""
         if self._job is None:
             return
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(done)
+        self._introductions.ask_again(address)
         self.seek()
         await done
 
@@ -108,74 +112,54 @@ class Discovery:
             if self._bridges.outgoing or self._bridges.reads():
                 try:
                     await self._find_contacts()
+                except FrameRejected as error:
+                    self._runtime.refusals.reject(error.reason, "a voter's answer about contacts")
                 except MeshfoldError:
                     # No voter answers. The known contacts stay in touch, and the voters are asked again.
                     pass
-                except (ValueError, TypeError, KeyError):
-                    self._runtime.refusals.reject("format", "a voter's answer about contacts")
             for one in waiting:
                 if not one.done():
                     one.set_result(None)
             if self._runtime.quiet and self._bridges.reads():
                 pause_s = HEARTBEAT_S
             else:
-                pause_s = min(2 * pause_s, SEEK_S_MAX) if self._misses_owner() else REFRESH_S
-
-    def _misses_owner(self) -> bool:
-        """Whether a route that this node uses has no living owner."""
-        directory = self._runtime.directory
-        return any(not directory.owners(use.address) for use in self._bridges.uses())
+                pause_s = min(2 * pause_s, SEEK_S_MAX) if self._introductions.unsettled() else REFRESH_S
 
     async def _find_contacts(self) -> None:
         runtime = self._runtime
         if not runtime.quiet:
             # The voters should know what we use and own before they are asked who else does.
             await self._heartbeats.beat()
-        args = {"owns": list(self._bridges.outgoing), "uses": self._bridges.reads()}
-        try:
-            rows = (await self._ask_any("contacts", args, ASK_S))["contacts"]
-        except TransportTimeout:
-            rows = list(self._saved.rows.values())
-        introduced = self._contacts.introduced = self._introduce(rows)
+        await self._introductions.run_round()
+        introduced = self._contacts.introduced
         if runtime.quiet:
             await asyncio.gather(*(self._follow(tag) for tag in introduced))
         elif introduced:
             await self._heartbeats.beat()
 
-    def _introduce(self, rows: list[ContactRow]) -> dict[bytes, list[RouteUse]]:
-        """Verify and save contacts. Return their uses by tag."""
-        runtime = self._runtime
-        valid = dict[str, ContactRow]()
-        for row in rows:
-            try:
-                identity = runtime.directory.admit(bytes.fromhex(row["identity"]))
-            except FrameRejected as error:
-                runtime.refusals.reject(error.reason, "a contact")
-                continue
-            if not runtime.is_ours(identity):
-                runtime.add_grants(identity, [bytes.fromhex(raw) for raw in row["grants"]])
-                valid[identity.tag.hex()] = row
-        uses = {
-            bytes.fromhex(tag): [RouteUse.parse(text) for text in row["uses"]] for tag, row in valid.items()
-        }
-        self._saved.add(valid)
-        return uses
-
     async def _follow(self, owner: bytes) -> None:
         """Ask an owner for its heartbeat, because it sends none to a node that sends none."""
         runtime = self._runtime
         identity = runtime.directory.lookup(owner)
-        args = {
-            "uses": self._bridges.reads(),
-            "incarnation": runtime.graph.incarnation.hex(),
-        }
+        assert identity is not None
         with contextlib.suppress(MeshfoldError):
-            assert identity is not None
-            answer = await self._requester.ask(identity, "heartbeat", args, ASK_S)
-            heartbeat = decode(bytes.fromhex(answer["heartbeat"]), Heartbeat)
-            self._receiver.apply(identity, bytes.fromhex(answer["incarnation"]), heartbeat)
+            parts = [
+                await self._requester.ask(identity, HEARTBEAT, Follow(uses, runtime.graph.incarnation))
+                for uses in pages(self._bridges.reads())
+            ]
+            if len({part.incarnation for part in parts}) == 1:
+                heartbeat = structs.replace(
+                    parts[0].heartbeat,
+                    routes=[route for part in parts for route in part.heartbeat.routes],
+                    grants=list(dict.fromkeys(raw for part in parts for raw in part.heartbeat.grants)),
+                )
+                self._receiver.apply(identity, parts[0].incarnation, heartbeat)
 
-    async def _ask_any(self, command: str, args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+    async def _ask_for_contacts(self, query: FindContacts) -> ContactPage:
+        page: ContactPage = await self._ask_any(CONTACTS, query, CONTACTS.timeout_s)
+        return page
+
+    async def _ask_any(self, command: Any, args: Any, timeout_s: float) -> Any:
         """The answer of the first voter whose clock is right, or else of any. Each voter receives all heartbeats."""
         answer = None
         for left in reversed(range(len(self._runtime.voters))):
@@ -185,7 +169,7 @@ class Discovery:
                 if answer is None and not left:
                     raise
                 continue
-            if not answer.get("wrong_clock"):
+            if not (answer.get("wrong_clock") if isinstance(answer, dict) else answer.wrong_clock):
                 break
             self._voter_client.skip()
         assert answer is not None

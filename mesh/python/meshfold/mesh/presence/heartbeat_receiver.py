@@ -1,13 +1,14 @@
 """Receives the heartbeats of other nodes, and applies what their senders are entitled to say.
 
-What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change. Changes and pulses
-name no new routes, so they need no such check.
+What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change. Of changes, only the
+routes that are new are checked.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,11 +21,11 @@ from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed, TransportEvent
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
-from meshfold.mesh.member.route_claims import KNOWN_S, RouteUse, parse_address
+from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.heartbeat_stream import PULSE, RESYNC, StreamReader
 from meshfold.mesh.presence.heartbeats import Heartbeats
-from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode
+from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Difference, Heartbeat, decode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.sealed_messages import Introduced
 from meshfold.security import Header, Identity, StartRecord
@@ -34,10 +35,14 @@ __all__ = ("HeartbeatReceiver",)
 
 #: Reasons for which a frame is refused whose stamp is too far from our clock.
 WRONG_TIME: Final = frozenset(("clock", "age"))
-#: Bytes of heartbeats that are decoded of one node: at once, and again each second. Decoding takes longer than sending a copy. Twice
-#: the largest heartbeats fit, and many at once while a node begins to share its routes.
+#: Bytes of heartbeats that are decoded of one node: at once, and again each second. Decoding takes longer than sending a copy. The
+#: counters of 20,000 routes may change twice a second.
 READ_BYTES_MAX: Final = 32 * 1024 * 1024
 READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
+#: Checking a route of a heartbeat again counts as so many bytes.
+RECHECK_BYTES: Final = 32
+#: A heartbeat is checked again after this time, because grants expire.
+RECHECK_MS: Final = 60_000
 
 
 @dataclass(slots=True)
@@ -47,7 +52,7 @@ class _Followed:
     sender: Identity
     incarnation: bytes
     stream: StreamReader
-    #: bytes of the whole heartbeat; 0 while it is applied
+    #: bytes of its first message, which has the grants
     size: int
     #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts; None if it was not
     standing: object = None
@@ -150,7 +155,7 @@ class HeartbeatReceiver:
             # Only a signed stamp shows whether the pulse was late, or a clone runs.
             self._ask_for_whole(message.subject)
         else:
-            self._advance(followed, [], mono_ms)
+            self._advance(followed, mono_ms)
 
     def _on_signed(self, message: Message) -> None:
         sender, header, heartbeat = self._open(message)
@@ -160,13 +165,15 @@ class HeartbeatReceiver:
             followed = None
         if not heartbeat.base:
             stream = StreamReader(heartbeat, signed_ms)
-            followed = self._followed[message.subject] = _Followed(sender, header.incarnation, stream, 0)
+            followed = _Followed(sender, header.incarnation, stream, len(message.data))
+            self._followed[message.subject] = followed
         elif followed is None or not followed.stream.take_changes(heartbeat, signed_ms):
-            self._ask_for_whole(message.subject)
+            # Once for each heartbeat, however many messages it has.
+            if not heartbeat.more:
+                self._ask_for_whole(message.subject)
             return
-        self._advance(followed, heartbeat.routes, self._runtime.clock.mono_ms())
-        followed.size = followed.size or len(message.data)
-        if heartbeat.closing:
+        self._advance(followed, self._runtime.clock.mono_ms(), paid=not heartbeat.base)
+        if followed.stream.heartbeat.closing and not heartbeat.more:
             del self._followed[message.subject]
 
     def _ask_for_whole(self, subject: str) -> None:
@@ -177,8 +184,14 @@ class HeartbeatReceiver:
             to = subjects.beat(runtime.identity.tag, subjects.sender_of_beat(subject))
             runtime.transport.send(to, RESYNC + subject.encode())
 
-    def _advance(self, followed: _Followed, changed: list[Checkpoint], mono_ms: int) -> None:
-        """Apply the newest heartbeat of a stream."""
+    def _advance(self, followed: _Followed, mono_ms: int, *, paid: bool = False) -> None:
+        """Apply the newest heartbeat of a stream, if it is complete.
+
+        :param paid: whether all of it came in one message, which was taken off the sender's allowance
+        """
+        difference = followed.stream.difference
+        if difference is None:
+            return
         runtime = self._runtime
         sender = followed.sender
         incarnation = followed.incarnation
@@ -186,17 +199,38 @@ class HeartbeatReceiver:
         if incarnation == runtime.graph.incarnation and runtime.is_ours(sender):
             self._echo_ns = mono_ms * 1_000_000
             return
-        entitled = mono_ms < followed.until_ms and followed.standing == runtime.book.standing_of(sender.tag)
-        if entitled and (not heartbeat.groups or sender.tag in runtime.voters_by_tag):
-            if changed:
-                runtime.opener.checkpoint(sender.tag, incarnation, _floors(changed))
-            self._take(sender, incarnation, heartbeat)
+        if self._is_still_entitled(followed, difference, mono_ms):
+            runtime.opener.checkpoint(sender.tag, incarnation, _floors(difference.routes))
+            if self._uses_ours(difference.reads):
+                self._heartbeats.beat_soon()
+            self._take(sender, incarnation, heartbeat, difference)
             return
-        # The checks take as long as for the whole heartbeat, however short this message was.
-        self._read_bytes.spend(sender.tag, followed.size, runtime.clock.mono_ns())
-        complete = self.apply(sender, incarnation, heartbeat)
-        followed.standing = runtime.book.standing_of(sender.tag) if complete else None
-        followed.until_ms = mono_ms + int(KNOWN_S * 1000)
+        followed.standing = None
+        if not paid:
+            # The checks take as long as for the whole heartbeat, however short this message was.
+            size = followed.size + RECHECK_BYTES * (len(heartbeat.routes) + len(heartbeat.reads))
+            self._read_bytes.spend(sender.tag, size, runtime.clock.mono_ns())
+        if self.apply(sender, incarnation, heartbeat):
+            followed.standing = runtime.book.standing_of(sender.tag)
+            followed.until_ms = mono_ms + RECHECK_MS
+
+    def _is_still_entitled(self, followed: _Followed, difference: Difference, mono_ms: int) -> bool:
+        """Whether the sender was entitled to all of its last heartbeat, and is to what this one adds."""
+        runtime = self._runtime
+        sender = followed.sender
+        if mono_ms >= followed.until_ms or followed.standing != runtime.book.standing_of(sender.tag):
+            return False
+        if followed.stream.heartbeat.groups and sender.tag not in runtime.voters_by_tag:
+            return False
+        if not difference.shared and not difference.reads:
+            return True
+        try:
+            owned = runtime.claims.owned(sender, difference.shared)
+            used = runtime.claims.used(sender, difference.reads)
+        except FrameRejected:
+            # The check of the whole heartbeat refuses it, and counts that.
+            return False
+        return len(owned) == len(difference.shared) and len(used) == len(difference.reads)
 
     def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
         runtime = self._runtime
@@ -239,28 +273,32 @@ class HeartbeatReceiver:
         if self._is_new_user(sender, incarnation, entitled):
             self._heartbeats.beat_soon()
         self._take(sender, incarnation, entitled)
-        return entitled == heartbeat and all(runtime.book.has(sender.tag, raw) for raw in heartbeat.grants)
+        return entitled is heartbeat and all(runtime.book.has(sender.tag, raw) for raw in heartbeat.grants)
 
     def _is_new_user(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
         """Whether the sender has begun to use one of our routes, and so waits for our heartbeat."""
         directory = self._runtime.directory
         last = directory.last(sender.tag) if directory.incarnation(sender.tag) == incarnation else None
-        new = set(heartbeat.reads).difference(last.reads if last is not None else ())
-        return any(RouteUse.parse(text).address in self._bridges.outgoing for text in new)
+        return self._uses_ours(set(heartbeat.reads).difference(last.reads if last is not None else ()))
 
-    def _take(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
+    def _uses_ours(self, uses: Iterable[str]) -> bool:
+        return any(RouteUse.parse(use).address in self._bridges.outgoing for use in uses)
+
+    def _take(
+        self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
+    ) -> None:
         """Pass a checked heartbeat to the directory and the bridges."""
         directory = self._runtime.directory
         former = directory.incarnation(sender.tag)
         last = directory.last(sender.tag)
-        if directory.heard(sender.tag, incarnation, heartbeat) and former is not None:
+        if directory.heard(sender.tag, incarnation, heartbeat, difference) and former is not None:
             self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
-        self._bridges.on_checkpoints(Producer(sender.tag, incarnation), heartbeat.routes)
+        self._bridges.on_checkpoints(Producer(sender.tag, incarnation), heartbeat.routes, difference)
         if heartbeat.closing:
             self._bridges.producer_ended(sender.tag, incarnation, clean=True)
 
     def _entitled(self, sender: Identity, heartbeat: Heartbeat) -> Heartbeat:
-        """The heartbeat without what only others may say.
+        """The heartbeat without what only others may say: the same object if it has nothing of that.
 
         Only the owner of a route has its counters and schema, only a node that may use a route is its user, and only a voter
         knows the state of the control log.
@@ -268,13 +306,14 @@ class HeartbeatReceiver:
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
         claims = self._runtime.claims
-        owned = set(claims.owned(sender, (one.address for one in heartbeat.routes)))
-        return structs.replace(
+        owned = set(claims.owned(sender, (route.address for route in heartbeat.routes)))
+        entitled = structs.replace(
             heartbeat,
-            routes=[one for one in heartbeat.routes if one.address in owned],
+            routes=[route for route in heartbeat.routes if route.address in owned],
             reads=[str(use) for use in claims.used(sender, heartbeat.reads)],
             groups=heartbeat.groups if sender.tag in self._runtime.voters_by_tag else [],
         )
+        return heartbeat if entitled == heartbeat else entitled
 
     def _apply_security(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
         """Apply what a heartbeat says of its sender's incarnation, wrapping key and frame counters.
@@ -323,5 +362,5 @@ class HeartbeatReceiver:
 
 def _floors(routes: list[Checkpoint]) -> dict[Address, tuple[int, int]]:
     """The frame counters of the routes on which something was sent."""
-    sent = (one for one in routes if one.generation or one.frame_ctr)
-    return {parse_address(one.address): (one.generation, one.frame_ctr) for one in sent}
+    sent = (route for route in routes if route.generation or route.frame_ctr)
+    return {parse_address(route.address): (route.generation, route.frame_ctr) for route in sent}

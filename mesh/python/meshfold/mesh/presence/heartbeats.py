@@ -23,7 +23,8 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.contacts import Contacts
-from meshfold.mesh.presence.heartbeat_stream import StreamWriter
+from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, StreamWriter
+from meshfold.mesh.protocol.contacts import HEARTBEAT, Follow, Followed
 from meshfold.mesh.protocol.records import Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.sealed_messages import introduce
@@ -35,6 +36,9 @@ __all__ = ("Heartbeats",)
 #: Heartbeats before their time that other nodes can cause: at once, and again each second.
 EARLY_MAX: Final = 16
 EARLY_PER_S: Final = 2
+#: Routes in the whole heartbeats that the recipients on a subject can ask for. Half of what they read, so they still hear us.
+RESYNC_NAMES_MAX: Final = 4 * NAMES_MAX
+RESYNC_NAMES_PER_S: Final = 8192
 DELAYS_MAX: Final = 30
 
 
@@ -63,9 +67,10 @@ class Heartbeats:
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], StreamWriter] = {}
         self._early = Allowance(EARLY_MAX, EARLY_PER_S)
+        self._resyncs = Allowance(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
         self._soon: asyncio.Handle | None = None
         runtime.transport.on_event(self._on_transport_event)
-        responder.answers("heartbeat", self.answer)
+        responder.serve(HEARTBEAT, self.answer)
 
     @property
     def running(self) -> bool:
@@ -103,10 +108,13 @@ class Heartbeats:
                 self._soon = self._runtime.loop.call_soon(self._try_beat)
 
     def resync(self, subject: str) -> None:
-        """Send the next heartbeat on a subject whole, because a recipient cannot follow."""
-        for subjects in [one for one in self._streams if subject in one]:
-            del self._streams[subjects]
-            self.beat_soon()
+        """Send the next heartbeat on a subject whole, because a recipient cannot follow. Does nothing if that happened too often."""
+        for subjects in [subjects for subjects in self._streams if subject in subjects]:
+            with contextlib.suppress(FrameRejected):
+                names = self._streams[subjects].names
+                self._resyncs.spend(subjects[0].encode(), names, self._runtime.clock.mono_ns())
+                del self._streams[subjects]
+                self.beat_soon()
 
     async def beat(self, *, closing: bool = False) -> None:
         """Send a heartbeat now."""
@@ -122,7 +130,8 @@ class Heartbeats:
         for heartbeat, subjects in self._contacts.address(self._last):
             stream = streams.get(subjects) or StreamWriter()
             short = stream.shorten(heartbeat, runtime.clock.now_ms(), runtime.policy_epoch)
-            self._send(short, subjects)
+            for message in [short] if isinstance(short, bytes) else short:
+                self._send(message, subjects)
             self._streams[subjects] = stream
 
     def _compose(self, counter: int, closing: bool) -> Heartbeat:
@@ -134,7 +143,7 @@ class Heartbeats:
             pid=os.getpid(),
             counter=counter,
             heard={},
-            routes=[bridge.checkpoint() for bridge in self._bridges.outgoing.values()],
+            routes=self._bridges.checkpoints(),
             reads=self._bridges.reads(),
             groups=self._groups(),
             start=runtime.start_record.raw if runtime.start_record is not None else b"",
@@ -161,19 +170,16 @@ class Heartbeats:
         )
         return introduce(runtime.identity, frame)
 
-    async def answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def answer(self, sender: Identity, request: Follow) -> Followed:
         """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and sends none itself.
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
         runtime = self._runtime
-        uses = runtime.claims.used(sender, args.get("uses", ()))
-        part = self._contacts.follow(sender, uses, self._last or self._compose(0, False))
-        heard = {sender.tag.hex(): bytes.fromhex(str(args.get("incarnation", "")))}
-        return {
-            "heartbeat": encode(structs.replace(part, heard=heard)).hex(),
-            "incarnation": runtime.graph.incarnation.hex(),
-        }
+        uses = runtime.claims.used(sender, request.uses)
+        part = self._contacts.follow(uses, self._last or self._compose(0, False))
+        heard = {sender.tag.hex(): request.incarnation}
+        return Followed(structs.replace(part, heard=heard), runtime.graph.incarnation)
 
     async def close(self) -> None:
         """Send a last heartbeat with the final counters, if the transport still works."""

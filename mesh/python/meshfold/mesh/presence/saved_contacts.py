@@ -7,34 +7,27 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
-from typing import Final, TypedDict
+from typing import Final
 
 import msgspec
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.contacts import Contact
 from meshfold.security import Identity
 
-__all__ = ("ContactRow", "SavedContacts")
+__all__ = ("SavedContacts",)
 
 FILE: Final = "contacts"
 #: Contacts that are saved. Beyond that, those that were introduced longest ago are dropped.
 CONTACTS_MAX: Final = 256
 
 
-class ContactRow(TypedDict):
-    """A contact as a voter introduces it. Identity and grants are in hex, and are verified at each use."""
-
-    identity: str
-    grants: list[str]
-    uses: list[str]
-
-
-def _read(path: Path) -> dict[str, ContactRow]:
+def _read(path: Path) -> dict[str, Contact]:
     """The rows of a file by tag. A missing or damaged file has none: the voters introduce the contacts again."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, ContactRow])
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Contact])
     except (OSError, msgspec.MsgspecError):
         return {}
 
@@ -47,7 +40,7 @@ class SavedContacts:
         self._files = runtime.store.restart_state
         self.rows = _read(self._files.folder / FILE)
 
-    def add(self, rows: dict[str, ContactRow]) -> None:
+    def add(self, rows: dict[str, Contact]) -> None:
         """Save rows soon, if they say something new. Contacts that are away stay."""
         if any(self.rows.get(tag) != row for tag, row in rows.items()):
             older = [item for item in self.rows.items() if item[0] not in rows]
@@ -60,8 +53,8 @@ class SavedContacts:
         runtime = self._runtime
         found = list[Identity]()
         for folder in (runtime.context.state_dir, *runtime.context.state_dir.glob("nodes/*")):
-            own = [path.read_bytes().hex() for path in folder.glob("identity")]
-            for text in (*own, *(row["identity"] for row in _read(folder / FILE).values())):
-                with contextlib.suppress(FrameRejected, ValueError):
-                    found.append(runtime.directory.admit(bytes.fromhex(text)))
+            own = [path.read_bytes() for path in folder.glob("identity")]
+            for raw in (*own, *(row.identity for row in _read(folder / FILE).values())):
+                with contextlib.suppress(FrameRejected):
+                    found.append(runtime.directory.admit(raw))
         return [one for one in found if not one.name.startswith(OPERATOR) and not runtime.is_retired(one)]

@@ -5,18 +5,22 @@ Unknown fields are refused: all nodes of a mesh speak one version of the protoco
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.mesh.protocol.call import Count
+from meshfold.mesh.protocol.paging import Page, RouteName
 from meshfold.mesh.protocol.remote_errors import ErrorRecord
 
 __all__ = (
+    "SHORT_TEXT_MAX",
     "VALUE_BYTES_MAX",
     "Answer",
     "Checkpoint",
     "Credit",
+    "Difference",
     "Heartbeat",
     "Query",
     "Write",
@@ -35,34 +39,41 @@ TIME_NS_MAX: Final = 2**63 - 1
 CONTROL_BYTES_MAX: Final = 900 * 1024
 #: The largest value in a control message, which has it as text.
 VALUE_BYTES_MAX: Final = 512 * 1024
+#: Characters of a reason for a drop, and of the name of a schema, in a heartbeat.
+SHORT_TEXT_MAX: Final = 48
 
 
 _EMPTY: Final = msgspec.Raw(b"{}")
-_Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_ShortText = Annotated[str, msgspec.Meta(max_length=SHORT_TEXT_MAX)]
 
 
-class Checkpoint(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
     """The counters of a shared route at its producer. Ignored unless its sender owns the route."""
 
-    address: str
-    schema: dict[str, Any]
-    secrecy: str
+    address: RouteName
+    #: the hash of the schema's descriptor, which the owner sends only when it is asked for its catalog
+    schema_id: Annotated[bytes, msgspec.Meta(max_length=8)]
+    #: the beginning of the schema's name, for error messages
+    schema_name: _ShortText
     #: events published on the route by this incarnation
-    published: _Count
+    published: Count
     #: first sequence number offered to the bridge; 0 if there is none
-    first_seq: _Count
-    offered: _Count
+    first_seq: Count
+    offered: Count
     #: last sequence number handed to the transport; 0 if there is none
-    sent_seq: _Count
-    pending: _Count
-    dropped: dict[str, _Count]
+    sent_seq: Count
+    pending: Count
+    dropped: Annotated[dict[_ShortText, Count], msgspec.Meta(max_length=24)]
     #: the sealer's counters; a reader that stopped uncleanly accepts no frame below them
     generation: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)] = 0
-    frame_ctr: _Count = 0
+    frame_ctr: Count = 0
 
 
-class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """Says that a node is alive, which grants it holds, and which routes it shares and uses."""
+class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Says that a node is alive, which grants it holds, and which routes it shares and uses.
+
+    A message has at most a page of each list. The heartbeat that a recipient puts together from them has all routes.
+    """
 
     #: must be the name in its signed identity
     name: str
@@ -71,9 +82,9 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     counter: int
     #: incarnations that the sender has heard, by hex tag; a recipient that finds its own knows that it is heard
     heard: dict[str, bytes]
-    routes: list[Checkpoint]
+    routes: Page[Checkpoint]
     #: routes that it uses, as `FORM ADDRESS`: `m` metadata, `d` whole events, `w` write requests
-    reads: list[str]
+    reads: Page[RouteName]
     groups: list[dict[str, Any]] = []
     #: start record of this incarnation (SR1); empty if the node keeps no state on disk
     start: bytes = b""
@@ -85,8 +96,24 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     closing: bool = False
     #: anchor of the hash chain whose links repeat this heartbeat
     anchor: bytes = b""
-    #: if not empty, this has only `groups` and the `routes` that changed since the heartbeat with that anchor
+    #: if not empty, this has only `groups`, and the `routes` and `reads` that differ from the message with that anchor
     base: bytes = b""
+    #: with `base`: the addresses and uses that the sender names no more
+    gone: Page[RouteName] = []
+    #: True if the heartbeat is complete only with the next message
+    more: bool = False
+
+
+class Difference(NamedTuple):
+    """How a heartbeat differs from the one before. With it, a recipient need not look at the other routes."""
+
+    before: Heartbeat
+    #: the checkpoints that are new or have changed
+    routes: list[Checkpoint]
+    #: the addresses and the uses that are new
+    shared: list[str]
+    reads: list[str]
+    gone: list[str]
 
 
 class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -97,9 +124,9 @@ class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
     producer: bytes
     incarnation: bytes
-    at: _Count
-    events: _Count | None
-    payload_bytes: _Count | None = None
+    at: Count
+    events: Count | None
+    payload_bytes: Count | None = None
 
 
 class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.live.payloads.messages import ChunkQuery
+from meshfold.mesh.protocol.live import ChunkQuery
 
 __all__ = (
     "CHECKED_MAX",

@@ -24,8 +24,8 @@ from meshfold.core.errors import (
 )
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.live.payloads.messages import ChunkPart, ChunkQuery
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry import Envelope, Sections, unpack
 from meshfold.mesh.store.jetstream import NO_MESSAGE

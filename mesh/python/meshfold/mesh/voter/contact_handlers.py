@@ -19,6 +19,8 @@ from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.member_list import PAGE_MAX, Entry
 from meshfold.mesh.member.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.contacts import CONTACTS, Contact, ContactPage, FindContacts
+from meshfold.mesh.protocol.records import encode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.responder import Handler, Responder
 from meshfold.mesh.voter.expected_members import ExpectedMembers
@@ -30,6 +32,8 @@ __all__ = ("ContactHandlers",)
 
 #: After this time a voter that started has heard every living node.
 WARM_UP_S: Final = 2.5 * HEARTBEAT_S
+#: An answer takes no further contact once it has so many bytes.
+CONTACTS_BYTES: Final = 128 * 1024
 
 
 class ContactHandlers:
@@ -51,7 +55,7 @@ class ContactHandlers:
         self._clock_check = clock_check
         self._publisher = MemberPublisher(runtime, self._entries)
         self._warm_ms = runtime.clock.mono_ms() + int(WARM_UP_S * 1000)
-        responder.answers("contacts", partial(self._marked, self.contacts))
+        responder.serve(CONTACTS, self.contacts)
         responder.answers("alive", partial(self._marked, self.alive))
 
     async def _marked(self, handler: Handler, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
@@ -76,28 +80,37 @@ class ContactHandlers:
                 found.setdefault(tag, []).append(RouteUse(form, address))
         return found
 
-    async def contacts(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def contacts(self, sender: Identity, query: FindContacts) -> ContactPage:
         """Answer `contacts`: the owners of what the sender uses, the users of what it owns, and their grants for that.
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
         runtime = self._runtime
-        owns = set(runtime.claims.owned(sender, map(str, args.get("owns", ()))))
-        uses = {use.address for use in runtime.claims.used(sender, args.get("uses", ()))}
-        rows = []
-        for tag, routes in self._concerned(owns, uses).items():
-            identity = runtime.directory.lookup(tag)
-            if identity is None or tag == sender.tag:
+        owns = runtime.claims.owned(sender, query.owns)
+        uses = runtime.claims.used(sender, query.uses)
+        complete = len(owns) == len(query.owns) and len(uses) == len(query.uses)
+        concerned = self._concerned(set(owns), {use.address for use in uses})
+        rows: list[Contact] = []
+        size = 0
+        last = b""
+        for tag in sorted(tag for tag in concerned if tag > query.after and tag != sender.tag):
+            if (identity := runtime.directory.lookup(tag)) is None:
                 continue
-            grants = grants_about(runtime.book.grants_of(tag), [parse_address(one.address) for one in routes])
-            rows.append(
-                {
-                    "identity": identity.raw.hex(),
-                    "grants": [raw.hex() for raw in grants],
-                    "uses": [str(use) for use in routes if use.form],
-                }
-            )
-        return {"contacts": rows}
+            rows.append(self._contact(identity, concerned[tag]))
+            size += len(encode(rows[-1]))
+            if size >= CONTACTS_BYTES:
+                last = tag
+                break
+        return ContactPage(rows, last, complete, wrong_clock=bool(self._clock_check.problem()))
+
+    def _contact(self, identity: Identity, routes: list[RouteUse]) -> Contact:
+        addresses = [parse_address(use.address) for use in routes]
+        return Contact(
+            identity.raw,
+            grants=grants_about(self._runtime.book.grants_of(identity.tag), addresses),
+            owns=sorted(use.address for use in routes if not use.form),
+            uses=[str(use) for use in routes if use.form],
+        )
 
     async def alive(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
         """Answer `alive`: the changes since a `version` of the member `list`, or the member with a `name` or `id`.

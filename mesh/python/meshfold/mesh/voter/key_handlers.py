@@ -43,6 +43,7 @@ from meshfold.mesh.protocol.keys import (
 )
 from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopy
 from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.records import Checkpoint
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
@@ -79,6 +80,8 @@ class KeyHandlers:
         self._store = control.policy_store
         self._policy_sync = policy_sync
         self._clock_check = clock_check
+        #: the checkpoints that the rotation plan has of each node
+        self._counted: dict[bytes, list[Checkpoint]] = {}
         self._job: asyncio.Task[None] | None = None
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
@@ -119,10 +122,15 @@ class KeyHandlers:
     def _count_frames(self) -> None:
         """Add the frame counters of the last heartbeats to the rotation plan."""
         directory = self._runtime.directory
+        counted = self._counted
+        self._counted = {}
         for tag in directory.tags():
             heartbeat = directory.last(tag)
             incarnation = directory.incarnation(tag)
             if heartbeat is None or incarnation is None:
+                continue
+            self._counted[tag] = heartbeat.routes
+            if counted.get(tag) is heartbeat.routes:
                 continue
             for route in heartbeat.routes:
                 frames = (route.generation << 24) + route.frame_ctr // 2

@@ -9,8 +9,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from msgspec import structs
-
 from meshfold.core import Event
 from meshfold.core.errors import (
     FrameRejected,
@@ -24,16 +22,13 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.live.payloads.messages import ChunkPart, ChunkQuery
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
 
 __all__ = ("PayloadClient",)
 
-#: Timeout of the first query for a chunk, in seconds. It doubles with each further one, for slow links.
-ASK_S: Final = 5.0
 #: Seconds between two attempts.
 PAUSE_S: Final = 0.25
 
@@ -119,9 +114,7 @@ class PayloadClient:
         owner = self._runtime.directory.lookup(event.producer) or await self._find(event.producer)
         if owner is None:
             raise TransportTimeout("it is not running", subject=event.route.text, timeout_s=timeout_s)
-        return convert(
-            await self._requester.ask(owner, "payload", structs.asdict(query), timeout_s), ChunkPart
-        )
+        return await self._requester.ask(owner, PAYLOAD, query, timeout_s)
 
     async def _ask(
         self, event: Event[Any], places: list[Place], query: ChunkQuery, timeout_s: float
@@ -129,7 +122,8 @@ class PayloadClient:
         """Ask the places in turn. The one that answers is asked first for the next chunk."""
         loop = self._runtime.loop
         because = "it is not running"
-        ask_s = ASK_S
+        # It doubles with each attempt, for slow links.
+        ask_s = PAYLOAD.timeout_s
         end = loop.time() + timeout_s
         while (left_s := end - loop.time()) > 0:
             errors: list[MeshfoldError] = []

@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
-from msgspec import structs
-
 from meshfold.core import Address, Route
 from meshfold.core.errors import (
     FrameRejected,
@@ -22,10 +20,10 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX, ChunkIndex
 from meshfold.core.payloads.reference import Reference
 from meshfold.core.ports import Decision
-from meshfold.mesh.live.payloads.messages import ChunkPart, ChunkQuery
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.records import VALUE_BYTES_MAX, convert
+from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import CaveatKind, GrantBook, Identity
@@ -75,10 +73,9 @@ class PayloadServer:
         self._in_grace = in_grace
         self._reads = asyncio.Semaphore(READS_MAX)
         self._waiting = 0
-        responder.answers("payload", self._answer)
+        responder.serve(PAYLOAD, self._answer)
 
-    async def _answer(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        query = convert(args, ChunkQuery)
+    async def _answer(self, sender: Identity, query: ChunkQuery) -> ChunkPart:
         address = Address.parse(query.route)
         self._policy_sync.require_fresh()
         decision = authorize(self._runtime.book, sender, address, Reference.parse(query.reference))
@@ -103,7 +100,7 @@ class PayloadServer:
         part = self._within_budget(decision, data[query.offset :], route)
         if query.number == INDEX and not query.offset:
             self._runtime.audit.note(sender.name, "open payload", route.text, True, query.reference)
-        return structs.asdict(ChunkPart(part, query.offset + len(part) < len(data)))
+        return ChunkPart(part, query.offset + len(part) < len(data))
 
     def _read(self, route: Route[Any], query: ChunkQuery, decision: Decision) -> bytes:
         size_max = _limit(decision, CaveatKind.OPEN_BYTES)

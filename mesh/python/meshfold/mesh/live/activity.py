@@ -1,0 +1,17 @@
+"""Which shared routes need attention at the next heartbeat. So a route on which nothing happens costs nothing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+__all__ = ("Activity",)
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """Addresses that the outgoing bridges of a node enter themselves, from any thread."""
+
+    #: routes whose counters may have changed since the last heartbeat
+    changed: set[str] = field(default_factory=set[str])
+    #: routes with a reader that sends credit
+    credited: set[str] = field(default_factory=set[str])
