@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from base64 import b64decode
-from typing import Any
 
 import pytest
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
 from meshfold.mesh.member.member_list import Changes, Entry, MemberList
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.member_subscriber import MemberSubscriber
+from meshfold.mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from waiting import until
 
@@ -41,12 +40,12 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         runtime = panel.session.runtime
         records = list[bytes]()
-        queries = list[dict[str, Any]]()
+        queries = list[ListPosition]()
 
-        async def ask(args: dict[str, Any], timeout_s: float) -> dict[str, Any]:
-            queries.append(args)
-            answer = await panel.session.voter_client.ask("alive", args, WAIT_S)
-            records.append(b64decode(answer["changes"]))
+        async def ask(position: ListPosition, timeout_s: float) -> MemberChanges:
+            queries.append(position)
+            answer = await panel.query(ALIVE, position, timeout=WAIT_S)
+            records.append(answer.changes)
             return answer
 
         def states() -> list[str]:
@@ -60,17 +59,13 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
             await until(lambda: states().count("alive") >= 3)
         await until(lambda: "gone" in states() and runtime.directory.alive(hub.session.runtime.identity.tag))
         assert "edge" not in {one.name for one in (await subscriber.everyone()).living}
-        assert all(one["wait"] and one["version"] for one in queries[1:])
+        assert all(query.wait and query.version for query in queries[1:])
         await subscriber.close()
 
         by_member = Changes("", 0, 0, {}, False).sign(runtime.keys, runtime.context.cluster)
         for forged in (by_member, records[0].replace(b"alive", b"gone"), records[0][:20], b""):
             with pytest.raises(FrameRejected):
                 Changes.verified(forged, runtime.voters_by_tag)
-
-        # A voter of the earlier version ignores the position, and a node of that version sends none.
-        earlier = MemberSubscriber(runtime, lambda *_: panel.session.voter_client.ask("alive", {}, WAIT_S))
-        assert "hub" in {one.name for one in (await earlier.everyone()).living}
 
 
 @pytest.mark.slow
@@ -88,8 +83,8 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("panel") as panel:
             identity = panel.session.runtime.identity
-        query = {"list": "", "version": 0, "wait": True}
-        answer = asyncio.ensure_future(hub.session.responder._find("alive").handler(identity, query))
+        query = ListPosition("", 0, wait=True)
+        answer = asyncio.ensure_future(hub.session.responder._find(ALIVE.name).handler(identity, query))
         await until(waits.is_set)
         await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("panel"), WAIT_S)
         await until(lambda: hub.session.runtime.is_retired(identity))

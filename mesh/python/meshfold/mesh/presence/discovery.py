@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from functools import partial
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from msgspec import structs
 
@@ -19,9 +19,11 @@ from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.presence.introductions import Introductions
-from meshfold.mesh.presence.member_subscriber import ALIVE_S, Everyone, MemberSubscriber
+from meshfold.mesh.presence.member_subscriber import Everyone, MemberSubscriber
 from meshfold.mesh.presence.saved_contacts import SavedContacts
+from meshfold.mesh.protocol.call import Call, RequestT
 from meshfold.mesh.protocol.contacts import CONTACTS, HEARTBEAT, ContactPage, FindContacts, Follow
+from meshfold.mesh.protocol.discovery import ALIVE, FIND_MEMBER, FindMember, FoundMember, MemberChanges
 from meshfold.mesh.protocol.elections import TASK_RUNNER, TaskProducer
 from meshfold.mesh.protocol.paging import pages
 from meshfold.mesh.rpc.requester import Requester
@@ -35,6 +37,9 @@ SEEK_S: Final = HEARTBEAT_S
 SEEK_S_MAX: Final = 5.0
 #: Seconds between two queries otherwise.
 REFRESH_S: Final = 30.0
+
+#: What a voter knows from the heartbeats that it receives.
+_View = TypeVar("_View", bound=ContactPage | MemberChanges | FoundMember)
 
 
 class Discovery:
@@ -59,7 +64,7 @@ class Discovery:
         self._receiver = receiver
         self._saved = SavedContacts(runtime)
         self._introductions = Introductions(runtime, bridges, contacts, self._saved, self._ask_for_contacts)
-        self.member_list = MemberSubscriber(runtime, partial(self._ask_any, "alive"))
+        self.member_list = MemberSubscriber(runtime, partial(self._ask_any, ALIVE))
         # A former voter no longer receives all heartbeats, and has to be introduced.
         runtime.known_voters.on_change(self._introductions.ask_all_again)
         runtime.known_voters.on_change(self.seek)
@@ -156,33 +161,34 @@ class Discovery:
                 self._receiver.apply(identity, parts[0].incarnation, heartbeat)
 
     async def _ask_for_contacts(self, query: FindContacts) -> ContactPage:
-        page: ContactPage = await self._ask_any(CONTACTS, query, CONTACTS.timeout_s)
-        return page
+        return await self._ask_any(CONTACTS, query)
 
-    async def _ask_any(self, command: Any, args: Any, timeout_s: float) -> Any:
+    async def _ask_any(
+        self, call: Call[RequestT, _View], request: RequestT, timeout_s: float | None = None
+    ) -> _View:
         """The answer of the first voter whose clock is right, or else of any. Each voter receives all heartbeats."""
         answer = None
         for left in reversed(range(len(self._runtime.voters))):
             try:
-                answer = await self._voter_client.ask_once(command, args, timeout_s)
+                answer = await self._voter_client.ask_once(call, request, timeout_s)
             except (TransportTimeout, TransportClosed):
                 if answer is None and not left:
                     raise
                 continue
-            if not (answer.get("wrong_clock") if isinstance(answer, dict) else answer.wrong_clock):
+            if not answer.wrong_clock:
                 break
             self._voter_client.skip()
         assert answer is not None
         return answer
 
-    async def find(self, **which: str) -> Identity | None:
+    async def find(self, *, name: str = "", id: str = "") -> Identity | None:
         """Return the member with a `name`, or the living one with an `id`; None if there is none.
 
         :raises TransportTimeout: if no voter answers
         :raises GrantDenied: if this node holds no grant
         """
-        members = (await self._ask_any("alive", dict(which), ALIVE_S))["members"]
-        return self._runtime.directory.admit(bytes.fromhex(members[0])) if members else None
+        member = await self._ask_any(FIND_MEMBER, FindMember(name, id))
+        return self._runtime.directory.admit(member.identity) if member.identity else None
 
     async def find_runner(self, producer: bytes) -> Identity | None:
         """Return the living member that runs the task with a producer id, or None. Raises as `VoterClient.ask`."""

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from base64 import b64decode
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import BackgroundTasks
-from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
+from meshfold.core.errors import MeshfoldError, TransportTimeout
 from meshfold.mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX
 from meshfold.mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
 from meshfold.security import Identity
 
 __all__ = ("Everyone", "MemberSubscriber")
 
-#: Timeout of the query who is alive. A voter that has just started first waits for heartbeats.
-ALIVE_S: Final = 3.0
 #: A subscription ends if it was not renewed for this time.
 SUBSCRIBED_S: Final = 30.0
 #: Queries until the copy is complete. They begin anew if another voter answers.
@@ -41,7 +39,7 @@ class MemberSubscriber:
     """
 
     def __init__(
-        self, runtime: Runtime, ask: Callable[[dict[str, Any], float], Awaitable[dict[str, Any]]]
+        self, runtime: Runtime, ask: Callable[[ListPosition, float], Awaitable[MemberChanges]]
     ) -> None:
         self._runtime = runtime
         self._ask = ask
@@ -65,22 +63,19 @@ class MemberSubscriber:
             if self._voter:
                 self._awaited = self._list.id
                 try:
-                    self._take(await self._ask(self._position() | {"wait": True}, WAIT_S + ALIVE_S))
+                    self._take(await self._ask(self._position(wait=True), WAIT_S + ALIVE.timeout_s))
                 except MeshfoldError:
                     # `everyone` asks again, and raises the error if it lasts.
                     self._voter = b""
                     self._awaited = ""
         self._awaited = ""
 
-    def _position(self) -> dict[str, Any]:
-        return {"list": self._list.id, "version": self._list.version}
+    def _position(self, *, wait: bool = False) -> ListPosition:
+        return ListPosition(self._list.id, self._list.version, wait)
 
-    def _take(self, answer: dict[str, Any]) -> bool:
+    def _take(self, answer: MemberChanges) -> bool:
         """Apply an answer. Return whether the copy has caught up."""
-        try:
-            record = b64decode(answer["changes"])
-        except (KeyError, TypeError, ValueError):
-            raise FrameRejected("format", "an answer without the member list") from None
+        record = answer.changes
         voters = self._runtime.voters_by_tag
         # The voter may have been removed while it answered.
         complete = record[:8] in voters and self._list.apply(Changes.verified(record, voters))
@@ -97,10 +92,7 @@ class MemberSubscriber:
         if self._awaited == self._list.id and self._runtime.directory.alive(self._voter):
             return self._copied()
         for _ in range(PAGES_MAX):
-            answer = await self._ask(self._position(), ALIVE_S)
-            if "members" in answer:
-                return await self._from_earlier_version(answer)
-            if self._take(answer):
+            if self._take(await self._ask(self._position(), ALIVE.timeout_s)):
                 return self._copied()
         raise TransportTimeout("no voter has sent all of its member list", fix="try again")
 
@@ -109,15 +101,6 @@ class MemberSubscriber:
         admit = self._runtime.directory.admit
         living = [admit(one.identity) for one in entries if one.state == "alive"]
         return Everyone(living, sorted(one.name for one in entries if one.state == "silent"))
-
-    async def _from_earlier_version(self, page: dict[str, Any]) -> Everyone:
-        """During an upgrade: read the pages of a voter that publishes no list yet."""
-        members = list(page["members"])
-        while page["next"] and len(members) < MEMBERS_MAX:
-            page = await self._ask({"after": page["next"]}, ALIVE_S)
-            members += page["members"]
-        living = [self._runtime.directory.admit(bytes.fromhex(raw)) for raw in members]
-        return Everyone(living, list(map(str, page["silent"])))
 
     async def close(self) -> None:
         """End the subscription."""

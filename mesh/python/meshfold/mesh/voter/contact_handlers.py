@@ -7,22 +7,28 @@ Counters, other grants and other uses are shown to nobody.
 from __future__ import annotations
 
 import asyncio
-from base64 import b64encode
-from functools import partial
 from itertools import product
-from typing import Any, Final
+from typing import Final
 
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about, require_action
 from meshfold.mesh.member.directory import HEARTBEAT_S
-from meshfold.mesh.member.member_list import PAGE_MAX, Entry
+from meshfold.mesh.member.member_list import Entry
 from meshfold.mesh.member.route_claims import USES, RouteUse, parse_address
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.contacts import CONTACTS, Contact, ContactPage, FindContacts
+from meshfold.mesh.protocol.discovery import (
+    ALIVE,
+    FIND_MEMBER,
+    FindMember,
+    FoundMember,
+    ListPosition,
+    MemberChanges,
+)
 from meshfold.mesh.protocol.records import encode
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.responder import Handler, Responder
+from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.member_publisher import MemberPublisher
 from meshfold.mesh.voter.member_registry import MemberRegistry
@@ -37,7 +43,7 @@ CONTACTS_BYTES: Final = 128 * 1024
 
 
 class ContactHandlers:
-    """Answers the queries `contacts` and `alive` at one voter."""
+    """Answers the queries `contacts`, `alive` and `find_member` at one voter."""
 
     def __init__(
         self,
@@ -56,11 +62,8 @@ class ContactHandlers:
         self._publisher = MemberPublisher(runtime, self._entries)
         self._warm_ms = runtime.clock.mono_ms() + int(WARM_UP_S * 1000)
         responder.serve(CONTACTS, self.contacts)
-        responder.answers("alive", partial(self._marked, self.alive))
-
-    async def _marked(self, handler: Handler, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Add to an answer whether our clock is wrong. Then we may refuse all heartbeats, and another voter knows more."""
-        return await handler(sender, args) | {"wrong_clock": bool(self._clock_check.problem())}
+        responder.serve(ALIVE, self.alive)
+        responder.serve(FIND_MEMBER, self.find)
 
     def _living(self) -> list[Identity]:
         """Every living node, this one first."""
@@ -112,30 +115,32 @@ class ContactHandlers:
             uses=[str(use) for use in routes if use.form],
         )
 
-    async def alive(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `alive`: the changes since a `version` of the member `list`, or the member with a `name` or `id`.
-
-        With `wait`, the answer is sent when there are changes.
+    async def alive(self, sender: Identity, request: ListPosition) -> MemberChanges:
+        """Answer `alive`: the changes since a version of the member list.
 
         :raises GrantDenied: if the sender holds no grant
         """
         self._require_grant(sender)
-        name = str(args.get("name", ""))
-        which = str(args.get("id", ""))
-        if name or which:
-            found = self._find(name, which)
-            if not found:
-                await self._warm_up()
-                found = self._find(name, which)
-            return {"members": [one.raw.hex() for one in found], "next": ""}
         await self._warm_up()
-        if "list" not in args:
-            return self._for_earlier_version(str(args.get("after", "")))
-        position = str(args["list"]), int(args["version"])
-        if args.get("wait") and not self._clock_check.problem():
-            await self._publisher.changed(sender.tag, *position)
+        if request.wait and not self._clock_check.problem():
+            await self._publisher.changed(sender.tag, request.list_id, request.version)
             self._require_grant(sender)
-        return {"changes": b64encode(self._publisher.changes(*position)).decode()}
+        changes = self._publisher.changes(request.list_id, request.version)
+        return MemberChanges(changes, wrong_clock=bool(self._clock_check.problem()))
+
+    async def find(self, sender: Identity, request: FindMember) -> FoundMember:
+        """Answer `find_member`: the member with a name, or the living one with an id.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        self._require_grant(sender)
+        member = self._find(request)
+        if member is None:
+            await self._warm_up()
+            member = self._find(request)
+        return FoundMember(
+            b"" if member is None else member.raw, wrong_clock=bool(self._clock_check.problem())
+        )
 
     def _require_grant(self, sender: Identity) -> None:
         runtime = self._runtime
@@ -145,18 +150,6 @@ class ContactHandlers:
     def _entries(self) -> dict[str, Entry]:
         living = {one.tag.hex(): Entry("alive", identity=one.raw) for one in self._living()}
         return living | {one.tag.hex(): Entry("silent", one.name) for one in self._silent()}
-
-    def _for_earlier_version(self, after: str) -> dict[str, Any]:
-        """During an upgrade: a page of members for a node that does not know the signed list."""
-        everyone = sorted(self._living(), key=lambda one: one.tag)
-        page = [one for one in everyone if one.tag.hex() > after][: PAGE_MAX + 1]
-        more = len(page) > PAGE_MAX
-        page = page[:PAGE_MAX]
-        return {
-            "members": [one.raw.hex() for one in page],
-            "next": page[-1].tag.hex() if more else "",
-            "silent": [] if more else self.silent(),
-        }
 
     def silent(self) -> list[str]:
         """The names of members that this voter does not hear any more, and that did not close and are not retired.
@@ -180,13 +173,12 @@ class ContactHandlers:
             if not self._clock_check.answered(one.tag) and one.tag not in fenced
         ]
 
-    def _find(self, name: str, which: str) -> list[Identity]:
-        found = [one for one in self._living() if one.name == name or one.tag.hex() == which]
-        if not found and name:
-            # A member may be silent, or send no heartbeats. The sender finds out by sending it a query.
-            member = self._members.by_name(name)
-            found = [member] if member is not None else []
-        return found
+    def _find(self, request: FindMember) -> Identity | None:
+        for member in self._living():
+            if member.name == request.name or member.tag.hex() == request.id:
+                return member
+        # A member may be silent, or send no heartbeats. The sender finds out by sending it a query.
+        return self._members.by_name(request.name) if request.name else None
 
     async def _warm_up(self) -> None:
         """Return when every living node has had time for a heartbeat since this voter started."""

@@ -1,0 +1,140 @@
+"""Rules that hold for every declared call."""
+
+from __future__ import annotations
+
+import importlib
+import pkgutil
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold.mesh import protocol
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING, Call, Change, Nothing, Record
+from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
+from msgspec import inspect, structs
+
+
+def declared() -> list[Call[Any, Any]]:
+    """The calls of all modules of the protocol, also those in a table."""
+    calls: dict[int, Call[Any, Any]] = {}
+    for module in pkgutil.walk_packages(protocol.__path__, f"{protocol.__name__}."):
+        for value in vars(importlib.import_module(module.name)).values():
+            entries = value.values() if isinstance(value, dict) else [value]
+            calls |= {id(entry): entry for entry in entries if isinstance(entry, Call)}
+    return list(calls.values())
+
+
+CALLS = declared()
+#: Only the end of a link answers these.
+OF_LINKS = {"link", "site_why"}
+
+
+def structs_in(info: object, seen: set[type]) -> Iterator[inspect.StructType]:
+    """The struct types that a message can contain."""
+    if isinstance(info, inspect.StructType):
+        if info.cls in seen:
+            return
+        seen.add(info.cls)
+        yield info
+    if isinstance(info, (inspect.Type, inspect.Field, tuple)):
+        for part in info if isinstance(info, tuple) else structs.astuple(info):
+            yield from structs_in(part, seen)
+
+
+def refusing(kind: type) -> dict[str, bool]:
+    """Whether each part of a message refuses unknown fields."""
+    parts = structs_in(inspect.type_info(kind), set())
+    return {part.cls.__name__: part.forbid_unknown_fields for part in parts}
+
+
+def test_no_two_calls_have_the_same_name() -> None:
+    assert GRANT_LIST in CALLS
+    assert [name for name, count in Counter(call.name for call in CALLS).items() if count > 1] == []
+
+
+def test_only_requests_that_change_the_mesh_refuse_unknown_fields_in_any_of_their_parts() -> None:
+    for call in CALLS:
+        request = refusing(call.request)
+        assert request == dict.fromkeys(request, call.changes_mesh), call.name
+        answer = refusing(call.answer)
+        assert answer == dict.fromkeys(answer, False), call.name
+
+
+def test_a_malformed_request_or_answer_is_refused() -> None:
+    for call in CALLS:
+        for data in (b"", b"7", b'{"\xff', b'{"deep":' + b"[" * 100_000):
+            with pytest.raises(FrameRejected, match="invalid request"):
+                call.decode_request(data)
+            with pytest.raises(FrameRejected, match="edge sent an invalid answer"):
+                call.decode_answer(data, "edge")
+
+
+def test_a_call_with_the_wrong_rule_for_unknown_fields_cannot_be_declared() -> None:
+    for request, answer, changes_mesh in (
+        (Record, Record, True),
+        (Change, Record, False),
+        (Change, Change, True),
+    ):
+        with pytest.raises(TypeError, match="must be a"):
+            Call(
+                "new",
+                request,
+                answer,
+                answered_by="node",
+                timeout_s=1,
+                repeatable=True,
+                changes_mesh=changes_mesh,
+            )
+
+
+async def test_each_call_is_served_by_the_nodes_that_it_names(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        at_voter = {
+            served.call
+            for served in hub.session.responder._served.values()
+            if served.call.request is not dict
+        }
+        at_member = {
+            served.call
+            for served in edge.session.responder._served.values()
+            if served.call.request is not dict
+        }
+    expected = {call for call in CALLS if call.name not in OF_LINKS}
+    assert {call.name for call in at_voter ^ expected} == set()
+    assert {
+        call.name for call in at_member ^ {call for call in expected if call.answered_by == "node"}
+    } == set()
+
+
+class NewerRequest(Record, frozen=True):
+    """A request of a later version."""
+
+    id: str = "00" * 32
+    only_if: str = "unused"
+
+
+async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mesh(mesh: LocalMesh) -> None:
+    def newer(name: str) -> Call[NewerRequest, Nothing]:
+        return Call(
+            name,
+            NewerRequest,
+            Nothing,
+            answered_by="leader",
+            timeout_s=30,
+            repeatable=True,
+            changes_mesh=False,
+        )
+
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        # The answer has more fields than `Nothing`, too.
+        assert await operator.query(newer(GRANT_LIST.name), NewerRequest()) == NOTHING
+        with pytest.raises(FrameRejected, match="unknown field `only_if`"):
+            await operator.query(newer(GRANT_REVOKE.name), NewerRequest())
+        assert hub.session.runtime.refusals.rejected["format"] == 1
+        with pytest.raises(ConfigError, match="unknown query 'later'") as unknown:
+            await operator.query(newer("later"), NewerRequest())
+        assert unknown.value.item == "query"
+        assert GRANT_LIST.name in unknown.value.fix
