@@ -14,7 +14,7 @@ from asyncio.subprocess import PIPE, Process
 from pathlib import Path
 from typing import Final
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 
@@ -38,7 +38,7 @@ class _Voters:
     def __init__(self, context: Path) -> None:
         self._context = context
         self._processes: dict[str, Process] = {}
-        self._jobs = BackgroundTasks()
+        self._scope = Scope("voters")
         #: the voter that began to lead last
         self.leader = ""
         #: when it began, by the monotonic clock
@@ -54,7 +54,7 @@ class _Voters:
         assert process.stdout is not None
         if not await process.stdout.readline():
             raise AssertionError(f"the voter {name} did not start")
-        self._jobs.start(self._listen(name, process.stdout))
+        self._scope.spawn("listening", self._listen(name, process.stdout))
 
     async def _listen(self, name: str, lines: asyncio.StreamReader) -> None:
         async for line in lines:
@@ -72,7 +72,7 @@ class _Voters:
     async def aclose(self) -> None:
         """Kill all."""
         await asyncio.gather(*map(self.kill, list(self._processes)))
-        await self._jobs.close()
+        await self._scope.close()
 
 
 async def _measure(mesh: LocalMesh, rounds: int) -> list[Result]:

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.transport.broker.jwt import BrokerAccounts
 from meshfold.mesh.transport.broker.server import EmbeddedServer
 from meshfold.ops.deploy.systemd import CLUSTER_OPTIONS
@@ -56,12 +56,12 @@ class Link:
 
     def __init__(self, port: Callable[[], int | None]) -> None:
         self._port = port
-        self._jobs = BackgroundTasks()
         self._up = True
         self.ends: set[_End] = set()
 
     async def listen(self) -> None:
         """Accept connections at `url`."""
+        self._scope = Scope("link")
         self._server = await asyncio.get_running_loop().create_server(lambda: _End(self), "127.0.0.1", 0)
         self.url = f"nats://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
@@ -69,7 +69,7 @@ class Link:
         """Take a new socket: one that was accepted, or the one that belongs to it."""
         self.ends.add(end)
         if end.other is None:
-            self._jobs.start(self._connect(end))
+            self._scope.spawn("connecting", self._connect(end))
         else:
             end.other.other = end
         self.update()
@@ -114,7 +114,7 @@ class Link:
     async def close(self) -> None:
         """End all connections, and stop listening."""
         self._server.close()
-        await self._jobs.close()
+        await self._scope.close()
         self._reset()
 
 

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 from meshfold.core.concurrency import tasks
-from meshfold.core.concurrency.tasks import BackgroundTasks, end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import TransportClosed
 
 
@@ -39,23 +40,22 @@ async def test_no_job_is_no_wait() -> None:
     await end_jobs([])
 
 
-async def test_what_a_background_task_raises_is_one_line_if_it_was_expected(
+async def test_what_an_isolated_task_raises_is_one_line_if_it_was_expected(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def fail(error: Exception) -> None:
         raise error
 
-    tasks = BackgroundTasks()
+    scope = Scope("node")
     with caplog.at_level("INFO", "meshfold"):
-        tasks.start(fail(TransportClosed("the server is gone")))
-        tasks.start(fail(ValueError("a fault of ours")))
-        while len(tasks):  # noqa: ASYNC110 - the tasks end by themselves
-            await asyncio.sleep(0)
+        errors = (TransportClosed("the server is gone"), ValueError("a fault of ours"))
+        await asyncio.wait([scope.isolate("answering", fail(error)) for error in errors])
     assert [(record.levelname, record.exc_info is not None) for record in caplog.records] == [
         ("INFO", False),
+        ("WARNING", False),
         ("ERROR", True),
     ]
-    await tasks.close()
+    await scope.close()
 
 
 async def test_a_caller_that_is_cancelled_leaves_no_job_behind() -> None:

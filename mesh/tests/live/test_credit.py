@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from meshfold.core import Graph, Schema, route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.live.credit_receiver import HEARTBEATS_MISSED_MAX, READERS_MAX, RemoteCredit
 from meshfold.mesh.live.credit_sender import CreditSender
@@ -114,9 +115,8 @@ async def wire(chance: random.Random) -> None:
         if chance.random() < 0.7:
             far.take(HUB, "hub", LIFE, credit)
 
-    teller = CreditSender(
-        sink, NUMBERS, inlet, loop=asyncio.get_running_loop(), send=send, with_payloads=True
-    )
+    scope = Scope("reader")
+    teller = CreditSender(sink, NUMBERS, inlet, scope=scope, send=send, with_payloads=True)
     source.publish_many(NUMBERS, list(range(400)))
     sent_seq = seen = delivered = 0
     async with asyncio.timeout(60):
@@ -151,4 +151,4 @@ async def wire(chance: random.Random) -> None:
     offered = 400 - inlet.attach_seq(producer, life) + 1
     assert (counters.offered, counters.unexplained, last) == (offered, 0, 400)
     assert counters.dropped.get("link_loss", 0) == offered - delivered
-    await teller.close()
+    await scope.close()

@@ -52,7 +52,7 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
             changes = (Changes.verified(one, runtime.voters_by_tag) for one in records)
             return [entry.state for one in changes for entry in one.entries.values()]
 
-        subscriber = MemberSubscriber(runtime, ask)
+        subscriber = MemberSubscriber(runtime, panel.session.scope, ask)
         assert {one.name for one in (await subscriber.everyone()).living} == {"hub", "panel"}
         subscriber.subscribe()
         async with mesh.node("edge"):

@@ -6,6 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
 from meshfold.mesh.member.enrolment.invites import Admission, Invite, Invites
@@ -63,7 +64,7 @@ class Mesh:
             registry=self,
             reject=lambda reason, where: self.rejected.append(reason),
         )
-        await self.join_server.start()
+        await self.join_server.start(Scope("hub"))
 
     async def find(self, token_id: bytes) -> Invite | None:
         """The invite of a token. The files stand in for the control log."""

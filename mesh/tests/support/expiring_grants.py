@@ -7,8 +7,14 @@ from meshfold.mesh.member.enrolment import MemberFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_expiry import ENDED
+from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Grant
 from waiting import until
+
+
+def services_of(voter: Node) -> VoterServices:
+    assert voter.session.voter.services is not None
+    return voter.session.voter.services
 
 
 def control_of(voter: Node) -> Control:

@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from meshfold.core import Graph, ManualClock
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.ports import Message
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.enrolment import AuthorityFolder, Enrolment
@@ -38,6 +39,10 @@ class _Metered(SimTransport):
         super().deliver(subscription, message)
         self.cpu_s += time.thread_time() - begun_s
         self.received_bytes += len(f"MSG {message.subject} 1 {len(message.data)}\r\n\r\n") + len(message.data)
+
+    async def connect(self, owner: Scope | None = None) -> None:
+        """There are no tasks to own."""
+        await super().connect()
 
     async def renew(self) -> None:
         """There is no login."""

@@ -10,6 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from expiring_grants import services_of
 from guests import join_as
 from lying import WAIT_S, command
 from meshfold.core import Schema, SystemClock, route
@@ -241,7 +242,7 @@ async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_p
             )
             for hours in (1, 2, 3)
         )
-        admissions = hub.session.voter._admissions
+        admissions = services_of(hub).admissions
         assert admissions is not None
         await admissions._grants.note_renewable((first, renewed))
         # One that an operator issued for a time stands by itself.

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expiring_grants import control_of, ended, guest_of, outsider_of, rotations
+from expiring_grants import control_of, ended, guest_of, outsider_of, rotations, services_of
 from logins import authority_of, client_of, joined, refused
 from meshfold.core import Schema, route
 from meshfold.core.errors import KeyMissing, NoQuorum
@@ -69,7 +69,7 @@ async def issue(
 async def cut_off(voter: Node, grant: Grant, client: NatsTransport) -> None:
     """Wait until a voter has told the server of an expired grant, and check that the client's login is refused."""
     await ended(voter, grant)
-    revoker: Any = voter.session.voter.login_revoker
+    revoker: Any = services_of(voter).login_revoker
     await until(lambda: revoker.pushed and revoker._pushed and revoker._spared is None)
     assert await refused(client)
 
@@ -202,8 +202,7 @@ async def test_grants_that_expired_without_a_voter_cause_one_rotation_and_none_a
         start_with(monkeypatch, (LATER_S,))
         async with mesh.node("hub") as hub:
             await ended(hub, *grants)
-            assert hub.session.voter.grant_expiry is not None
-            await hub.session.voter.grant_expiry.end_expired()
+            await services_of(hub).grant_expiry.end_expired()
             assert rotations(hub) == [(EDGE, 1)]
             assert members_epoch(hub) == 1
             await cut_off(hub, grants[0], client_of(mesh, folder, stolen))
@@ -224,7 +223,7 @@ async def test_the_next_leader_finishes_an_end_without_a_second_rotation(
             grant = await issue(three, operator, folder.keys.node_pub, BELOW_EDGE)
         async with guest_of(folder):
             stolen = login_of(folder)
-        monkeypatch.setattr(voters.nodes["hub"].session.voter.login_revoker, "end_logins", fail)
+        monkeypatch.setattr(services_of(voters.nodes["hub"]).login_revoker, "end_logins", fail)
         for node in voters.nodes.values():
             set_clock(node, LATER_S)
         await until(lambda: any(map(rotations, voters.nodes.values())))
@@ -309,8 +308,7 @@ async def test_the_age_of_the_root_key_counts_over_restarts_of_the_voter(
     for day in (0, 6, 12, 18, 24):
         start_with(monkeypatch, (day * DAY_S,))
         async with mesh.node("hub") as hub:
-            assert hub.session.voter._keys is not None
-            await hub.session.voter._keys._rotate_due()
+            await services_of(hub).keys._rotate_due()
             epochs.append(control_of(hub).policy_store.record.epochs.timeline(())[-1][1][0])
     assert epochs == [0, 0, 1, 1, 2]
 
@@ -330,7 +328,7 @@ async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTran
 
 async def readers_at(voter: Node) -> set[bytes]:
     """The tags of the nodes that have consumers."""
-    handlers: Any = voter.session.voter._store
+    handlers: Any = services_of(voter).store
     stream = handlers._stream
     return {stream.reader_of(name) for name in await stream.consumers(await stream.find())}
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from expiring_grants import services_of
 from logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
@@ -159,8 +160,7 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
             edge.graph.publish(SECRET, "still read")
             await until(lambda: bridge.counters["delivered"] > seen)
             assert bridge.counters["dropped"] == {}
-        assert hub.session.voter.login_revoker is not None
-        assert hub.session.voter.login_revoker.pushed >= 2
+        assert services_of(hub).login_revoker.pushed >= 2
 
 
 async def test_a_retired_node_gets_in_with_no_login_and_a_new_server_is_told(
@@ -180,7 +180,7 @@ async def test_a_retired_node_gets_in_with_no_login_and_a_new_server_is_told(
                 pass
         ends_s = folder.enrolment().identity.not_after_ms // 1000
         assert authority_of(mesh).retired == {folder.keys.login_pub: ends_s + 1}
-        revoker: Any = hub.session.voter.login_revoker
+        revoker: Any = services_of(hub).login_revoker
         pushed = revoker.pushed
         mesh.restart_server()
         await until(lambda: revoker.pushed > pushed)
@@ -261,7 +261,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
             pass
         (first,) = held
         await operator.query(GRANT_ISSUE, IssueGrant(again(mesh, folder).raw), node="hub")
-        revoker: Any = hub.session.voter.login_revoker
+        revoker: Any = services_of(hub).login_revoker
 
         async def nobody() -> None:
             raise TransportTimeout("no server takes the account", subject="", timeout_s=0.0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import GrantDenied
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
@@ -154,7 +155,7 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
 
 
 async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Attack) -> None:
-    wire = RaftTransport(GROUP, attack.voter.session.runtime, attack.voter.session.requester)
+    wire = RaftTransport(GROUP, attack.voter.session.runtime, Scope("wire"), attack.voter.session.requester)
     for number in range(300):
         wire.send(raft_id(attack.told.tag), bytes([number % 256]))
     wire.send(12345, b"")

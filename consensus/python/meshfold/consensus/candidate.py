@@ -17,7 +17,7 @@ from meshfold.consensus.holding import Holding
 from meshfold.consensus.lease_table import Busy, Leadership
 from meshfold.consensus.timing import LEASE_S, LeaseTiming, check_lease
 from meshfold.consensus.token import Token
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
 from meshfold.core.ports import Clock
 
@@ -81,8 +81,10 @@ class Lease:
         self._ended = asyncio.Event()
         self._lost = False
         self._watchers: list[Callable[[], None]] = []
-        self._asked: set[asyncio.Task[None]] = set()
-        self._job = asyncio.get_running_loop().create_task(self._run())
+        self._unanswered = 0
+        self._failure: BaseException | None = None
+        self._scope = Scope(f"lease {token}", on_failure=self._on_failure)
+        self._scope.spawn("renewing", self._run())
 
     @property
     def token(self) -> Token:
@@ -122,6 +124,11 @@ class Lease:
         """Whether the lease ended in any other way than by `resign`."""
         return self._lost or not (self._ended.is_set() or self.valid)
 
+    @property
+    def failure(self) -> BaseException | None:
+        """The unexpected error that has ended the renewals, if the lease was lost that way. It was logged."""
+        return self._failure
+
     def on_loss(self, call: Callable[[], None]) -> None:
         """Run `call` once, in the event loop, when the lease is lost. It runs at once if the lease was lost before.
 
@@ -135,10 +142,9 @@ class Lease:
     async def _run(self) -> None:
         pause_s = self._timing.keep_alive_ms / 1000
         while self.valid:
-            if len(self._asked) < self._timing.lease_ms // self._timing.keep_alive_ms:
-                task = asyncio.get_running_loop().create_task(self._keep_alive())
-                self._asked.add(task)
-                task.add_done_callback(self._asked.discard)
+            if self._unanswered < self._timing.lease_ms // self._timing.keep_alive_ms:
+                self._unanswered += 1
+                self._scope.spawn("keep-alive", self._keep_alive())
             await asyncio.sleep(min(pause_s, self.remaining_s))
         self._lose()
 
@@ -152,9 +158,17 @@ class Lease:
             return  # No answer. The next keep-alive may get one; otherwise the lease expires.
         else:
             self._holding.answered(sent_ns, self._clock.now()[1])
+        finally:
+            self._unanswered -= 1
+
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        if not self._ended.is_set():
+            self._failure = error
+        self._lose()
 
     def _lose(self) -> None:
         self._holding.give_up()
+        self._scope.close_soon()
         if not self._ended.is_set():
             self._lost = True
             self._ended.set()
@@ -167,7 +181,7 @@ class Lease:
         self._lost = self.lost
         self._holding.give_up()
         self._ended.set()
-        await end_jobs((self._job, *self._asked))
+        await self._scope.close()
         if held:
             with contextlib.suppress(MeshfoldError):
                 await self._electorate.resign(self._token)

@@ -32,7 +32,7 @@ from meshfold.consensus.raft_disk import open_raft, pack, persist, unpack
 from meshfold.consensus.timing import LAN, RaftTiming
 from meshfold.consensus.wal import Kind
 from meshfold.core import SystemClock
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     ConfigError,
     MeshfoldError,
@@ -138,7 +138,7 @@ class RaftLog:
         self._failure: MeshfoldError | None = None
         self._ended = asyncio.Event()
         self._closed = False
-        self._jobs: list[asyncio.Task[None]] = []
+        self._scope: Scope | None = None
 
     @classmethod
     def open(
@@ -206,10 +206,14 @@ class RaftLog:
 
     def start(self) -> None:
         """Take part in the group, in the running event loop."""
-        loop = asyncio.get_running_loop()
         self._last_tick_ns = self._clock.now()[1]
-        self._jobs = [loop.create_task(self._tick()), loop.create_task(self._work())]
+        self._scope = Scope(f"log {self._group}", on_failure=self._on_failure)
+        self._scope.spawn("ticking", self._tick())
+        self._scope.spawn("writing", self._work())
         self._input.set()
+
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        self._end(self._no_quorum(f"this voter stopped after an unexpected error: {error!r}"))
 
     def allow(self, nodes: Sequence[int]) -> None:
         """Accept messages from these nodes, even if the log does not name them as members yet.
@@ -340,9 +344,6 @@ class RaftLog:
             )
         except MeshfoldError as error:
             self._end(error)
-        except Exception as error:
-            self._end(self._no_quorum(f"this voter stopped after an unexpected error: {error!r}"))
-            raise
 
     async def _persist(self, loop: asyncio.AbstractEventLoop, ready: RaftReady) -> None:
         """Write the changes to disk before messages that depend on them are sent. Retries while the disk is full.
@@ -708,7 +709,8 @@ class RaftLog:
         if self._closed:
             return
         self._closed = True
-        await end_jobs(self._jobs)
+        if self._scope is not None:
+            await self._scope.close()
         self._end(None)
         self._thread.shutdown(wait=True)
         self._store.close()

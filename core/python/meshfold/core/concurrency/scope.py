@@ -27,12 +27,14 @@ import inspect
 import logging
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self, TypeVar
 
 from meshfold.core.concurrency.tasks import Backoff, end_jobs, wait_despite_cancellation
 from meshfold.core.errors import MeshfoldError, WiringError
 
-__all__ = ("ProblemSink", "Scope", "error_text")
+__all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
+
+T = TypeVar("T")
 
 EXPECTED: Final = (MeshfoldError, OSError)
 #: The pauses between two attempts, unless a part needs others.
@@ -76,7 +78,7 @@ def error_text(error: BaseException) -> str:
 class Scope:
     """Owns the tasks, callbacks and cleanups of one part. Create it in its event loop, and close it, or use `async with`.
 
-    Only `child`, `defer` and `call_soon_threadsafe` may be called from other threads.
+    Only `child`, `defer` and the methods named `threadsafe` may be called from other threads.
 
     :param problems: gets the problems of this scope and its children. Without it they are logged
     :param on_failure: makes this scope the supervisor of itself and its children. Without a supervisor, `close` raises the failure
@@ -144,7 +146,11 @@ class Scope:
         """Run a task. Each error of it is a failure. It may be cancelled; a closed scope does that before it begins."""
         return self._start(name, work, self._spawned_ended)
 
-    def isolate(self, name: str, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+    def spawn_threadsafe(self, name: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """As `spawn`, soon, and from any thread."""
+        self.call_soon_threadsafe(lambda: self.spawn(name, work()))
+
+    def isolate(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a task on what another process has sent, so that this process survives whatever it is.
 
         An expected error is only logged. Any other one is a problem until a task with this name succeeds. Its traceback is
@@ -153,8 +159,8 @@ class Scope:
         return self._start(name, work, self._isolated_ended)
 
     def _start(
-        self, name: str, work: Coroutine[Any, Any, object], ended: Callable[[str, asyncio.Task[object]], None]
-    ) -> asyncio.Task[object]:
+        self, name: str, work: Coroutine[Any, Any, T], ended: Callable[[str, asyncio.Task[object]], None]
+    ) -> asyncio.Task[T]:
         task = self.loop.create_task(work, name=f"{self._path}: {name}")
         self._held[task] = None
         task.add_done_callback(lambda task: ended(name, task))

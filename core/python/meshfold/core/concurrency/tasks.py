@@ -12,7 +12,6 @@ from typing import Any, Final, Self, TypeVar
 from meshfold.core.errors import MeshfoldError
 
 __all__ = (
-    "BackgroundTasks",
     "Backoff",
     "Subtasks",
     "all_of",
@@ -167,31 +166,3 @@ async def wait_despite_cancellation(task: asyncio.Task[Any]) -> None:
     except asyncio.CancelledError:
         await asyncio.wait((task,))
         raise
-
-
-class BackgroundTasks:
-    """Tasks that are not awaited. Their exceptions are logged: a MeshfoldError as one line, others with their traceback."""
-
-    def __init__(self) -> None:
-        self._running: set[asyncio.Task[None]] = set()
-
-    def __len__(self) -> int:
-        return len(self._running)
-
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work` in the running event loop."""
-        task = asyncio.get_running_loop().create_task(work)
-        self._running.add(task)
-        task.add_done_callback(self._done)
-
-    def _done(self, task: asyncio.Task[None]) -> None:
-        self._running.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if isinstance(error, MeshfoldError):
-            _log.info("%s", error)
-        elif error is not None:
-            _log.error("a background task failed", exc_info=error)
-
-    async def close(self) -> None:
-        """Cancel all running tasks and wait until they have ended."""
-        await end_jobs(self._running)

@@ -2,46 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, Literal, TypeVar, get_args
 
 from meshfold.core import Route
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import TransportTimeout, WiringError
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import WiringError
 from meshfold.mesh.base.forks import check_process
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import Supervised
 
 __all__ = ("Bridge", "Level")
 
 T = TypeVar("T")
 Level = Literal["queued", "durable", "stored", "replicated"]
 LEVELS = get_args(Level)
-State = Literal["starting", "ready", "failed", "closed"]
 
 
-class Bridge(ABC):
+class Bridge(Supervised, ABC):
     """A route between this graph and the mesh. Made by `Node.share` and `Node.read`.
 
     Contract `at_most_once`: an event arrives once or never, and events of one incarnation of a producer arrive in order. The
     reader counts every lost event as `dropped(link_loss)`. The other contracts store events: see `Node.share`.
     """
 
-    def __init__(self, route: Route[Any], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, route: Route[Any], parent: Scope) -> None:
+        super().__init__(parent, f"the bridge of {route.text}")
         self.route = route
-        self._loop = loop
         self._pid = os.getpid()
-        self._state: State = "starting"
-        self._failure: BaseException | None = None
-        self._ready = asyncio.Event()
-        self._jobs: set[asyncio.Task[None]] = set()
-
-    @property
-    def state(self) -> State:
-        """`starting`, `ready`, `failed` or `closed`."""
-        return self._state
 
     @property
     @abstractmethod
@@ -53,7 +43,8 @@ class Bridge(ABC):
 
         :param timeout: seconds
         :raises TransportTimeout: if it is not ready in time
-        :raises MeshfoldError: the error that made the bridge fail, such as `GrantDenied`
+        :raises WiringError: if it was closed
+        :raises Exception: the error that made the bridge fail, such as `GrantDenied`
         """
         return self._reply(self._wait_ready(timeout))
 
@@ -89,60 +80,9 @@ class Bridge(ABC):
         check_process(self._pid, work)
         return Reply(work, self._loop)
 
-    async def _wait_ready(self, timeout_s: float) -> Bridge:
-        try:
-            await asyncio.wait_for(self._ready.wait(), timeout_s)
-        except TimeoutError:
-            raise TransportTimeout(
-                f"the bridge of {self.route.text} is not ready after {timeout_s} s",
-                fix="is its other side running? `meshfold node ls` shows who is here",
-                subject=self.route.text,
-                timeout_s=timeout_s,
-            ) from None
-        if self._failure is not None:
-            raise self._failure
-        return self
-
-    def _become_ready(self) -> None:
-        if self._state == "starting":
-            self._state = "ready"
-            self._ready.set()
-
-    def _recover(self) -> None:
-        """Become ready, also after a failure whose cause has ended."""
-        self._failure = None
-        self._state = "ready"
-        self._ready.set()
-
-    def _fail(self, error: BaseException) -> None:
-        self._failure = error
-        self._state = "failed"
-        self._ready.set()
-
-    def _start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `work` in the node's event loop. An error makes the bridge fail, and `ready` raises it."""
-
-        async def guarded() -> None:
-            try:
-                await work()
-            except asyncio.CancelledError:
-                raise
-            except Exception as error:  # noqa: BLE001 - `ready` raises it
-                self._fail(error)
-
-        def begin() -> None:
-            job = self._loop.create_task(guarded())
-            self._jobs.add(job)
-            job.add_done_callback(self._jobs.discard)
-
-        self._loop.call_soon_threadsafe(begin)
-
-    async def _stop_jobs(self) -> None:
-        await end_jobs(self._jobs)
+    def _why_not_ready(self) -> str:
+        return "is its other side running? `meshfold node ls` shows who is here"
 
     def close(self) -> Reply[None]:
         """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""
-        return self._reply(self._close())
-
-    @abstractmethod
-    async def _close(self) -> None: ...
+        return self._reply(self._scope.close())

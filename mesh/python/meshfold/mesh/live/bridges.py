@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from meshfold.core import Address, Event, Route
-from meshfold.core.errors import KeyMissing, MeshfoldError, WiringError
-from meshfold.core.model.problems import Problems
+from meshfold.core.errors import WiringError
 from meshfold.mesh.live.activity import Activity
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.incoming import QUIET_BEATS, IncomingBridge
@@ -245,11 +244,3 @@ class Bridges:
     def freeze_uses(self) -> None:
         """Go on to report the uses of now, so that the last heartbeat reaches the nodes concerned."""
         self._final_uses = self.reads()
-
-    async def close(self, problems: Problems) -> None:
-        """Flush and close all bridges. Report those that cannot be flushed."""
-        for bridge in (*self.outgoing.values(), *self.incoming.values()):
-            try:
-                await bridge.close()
-            except (MeshfoldError, KeyMissing) as error:
-                problems.report(f"bridge {bridge.route.address}", f"closing {bridge.route.text}: {error}")

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.live.retained_client import Retained
@@ -59,6 +59,7 @@ class CatchUp:
     def __init__(
         self,
         route: str,
+        scope: Scope,
         *,
         fetch: Callable[[bytes, int], Awaitable[Retained]],
         push_retained: Callable[[Producer, Retained, int, Sequence[Taint]], None],
@@ -81,7 +82,7 @@ class CatchUp:
         self._reject = reject
         self._producers: dict[Producer, _State] = {}
         self._subscribed = asyncio.Event()
-        self._jobs = BackgroundTasks()
+        self._scope = scope
         #: queries that were not answered
         self.unanswered = 0
 
@@ -149,7 +150,7 @@ class CatchUp:
     def _ask(self, producer: Producer, state: _State) -> None:
         state.asking = True
         state.asked_s = asyncio.get_running_loop().time()
-        self._jobs.start(self._catch_up(producer, state))
+        self._scope.isolate(f"catching up with {self._route}", self._catch_up(producer, state))
 
     async def _catch_up(self, producer: Producer, state: _State) -> None:
         await self._subscribed.wait()
@@ -195,7 +196,3 @@ class CatchUp:
         for opened in waiting:
             self.received(producer, opened)
         self._on_following(producer)
-
-    async def close(self) -> None:
-        """Cancel the queries. Idempotent."""
-        await self._jobs.close()

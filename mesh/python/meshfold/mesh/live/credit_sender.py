@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from meshfold._native import when_room
 from meshfold.core import Graph, Inlet, Route
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import KeyMissing, TransportClosed
 from meshfold.mesh.protocol.records import Credit
 
@@ -48,6 +48,7 @@ class _Granted:
 class CreditSender:
     """Sends credit to the producers of one route. Call every method in the node's event loop.
 
+    :param scope: when it closes, the producers are told that this reader no longer limits them
     :param send: sends one credit message
     :param with_payloads: whether the bridge reads payloads, so that their bytes are limited, too
     """
@@ -58,24 +59,25 @@ class CreditSender:
         route: Route[Any],
         inlet: Inlet,
         *,
-        loop: asyncio.AbstractEventLoop,
+        scope: Scope,
         send: Callable[[Credit], Awaitable[None]],
         with_payloads: bool,
     ) -> None:
         self._graph = graph
         self._route = route
         self._inlet = inlet
-        self._loop = loop
+        self._scope = scope
         self._send = send
         self._with_payloads = with_payloads
         self._granted: dict[_Producer, _Granted] = {}
         self._due: set[_Producer] = set()
         self._wake = asyncio.Event()
-        self._job: asyncio.Task[None] | None = None
+        self._started = False
         self._waits_for_room = False
         #: credit messages sent
         self.sent = 0
-        inlet.on_credit(partial(_on_room, weakref.ref(self), loop))
+        inlet.on_credit(partial(_on_room, weakref.ref(self)))
+        scope.defer(self._release)
 
     def received(self, producer: bytes, incarnation: bytes, payload_bytes: int) -> None:
         """Note that events of a producer were received."""
@@ -132,29 +134,30 @@ class CreditSender:
         # While the inlet holds events, it calls back itself.
         if not self._waits_for_room and not self._inlet.held:
             self._waits_for_room = True
-            when_room(self._graph, partial(_on_room, weakref.ref(self), self._loop), self._route, 1)
+            when_room(self._graph, partial(_on_room, weakref.ref(self)), self._route, 1)
 
     def on_room(self) -> None:
-        """Update the credit, because readers made room."""
+        """Update the credit soon, because readers made room. May be called from any thread."""
+        self._scope.call_soon_threadsafe(self._update_all)
+
+    def _update_all(self) -> None:
         self._waits_for_room = False
         for key in list(self._granted):
             self._update(key)
 
     def _schedule(self, key: _Producer) -> None:
         self._due.add(key)
-        if self._job is None:
-            self._job = self._loop.create_task(self._run())
+        if not self._started:
+            self._started = True
+            self._scope.when("sending credit", self._wake, self._send_due)
         self._wake.set()
 
-    async def _run(self) -> None:
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            due = self._due
-            self._due = set()
-            for key in due:
-                await self._send_credit(key)
-            await asyncio.sleep(PAUSE_S)
+    async def _send_due(self) -> None:
+        due = self._due
+        self._due = set()
+        for key in due:
+            await self._send_credit(key)
+        await asyncio.sleep(PAUSE_S)
 
     async def _send_credit(self, key: _Producer) -> None:
         window = self._window()
@@ -177,26 +180,14 @@ class CreditSender:
             await self._send(credit)
             self.sent += 1
 
-    async def close(self) -> None:
-        """Tell the producers that this reader no longer limits them. Idempotent."""
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._job = None
+    async def _release(self) -> None:
         granted = self._granted
         self._granted = {}
         for key in granted:
             await self._deliver(Credit(*key, 0, None))
 
 
-def _on_room(sender: weakref.ref[CreditSender], loop: asyncio.AbstractEventLoop) -> None:
+def _on_room(reference: weakref.ref[CreditSender]) -> None:
     """Called in the thread of the reader that made room."""
-
-    def update() -> None:
-        running = sender()
-        if running is not None:
-            running.on_room()
-
-    # A closed loop means that the node is closing.
-    if not loop.is_closed():
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(update)
+    if (sender := reference()) is not None:
+        sender.on_room()

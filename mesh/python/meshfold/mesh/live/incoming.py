@@ -15,6 +15,7 @@ from typing import Any, Final, Literal
 
 from meshfold._native import forget_producer, wall_ns
 from meshfold.core import Event, Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     DecodeError,
     FrameRejected,
@@ -62,6 +63,7 @@ class IncomingBridge(Bridge):
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         route: Route[Any],
         *,
         form: Literal["d", "m"],
@@ -73,7 +75,7 @@ class IncomingBridge(Bridge):
 
         :param on_end: called when the bridge has failed or is closed
         """
-        super().__init__(route, runtime.loop)
+        super().__init__(route, scope)
         self.form: Literal["d", "m"] = form
         #: how heartbeats name this bridge
         self.use = str(RouteUse(form, route.address))
@@ -122,19 +124,21 @@ class IncomingBridge(Bridge):
             graph,
             route,
             self.inlet,
-            loop=runtime.loop,
+            scope=self._scope,
             send=self._send_credit,
             with_payloads=form == "d",
         )
         self._catch_up = CatchUp(
             route.text,
+            self._scope,
             fetch=partial(self._fetch, retained),
             push_retained=self._push_retained,
             push=self._push,
             on_following=self._check_ready,
             reject=refusals.reject,
         )
-        self._start(self._subscribe)
+        self._scope.defer(self._close)
+        self._scope.spawn_threadsafe("subscribing", self._subscribe)
 
     async def _subscribe(self) -> None:
         subject = self._runtime.subjects.route_any_site(self.form, self.route.addr)
@@ -412,7 +416,7 @@ class IncomingBridge(Bridge):
         if (waiting := self._policy_sync.pending.first(self.route.address, producer.tag)) is not None:
             last_seq = min(last_seq, int.from_bytes(waiting.data[32:40]) - 1)
             # This checkpoint may be the last.
-            self._recounts[producer] = self._loop.call_later(RECOUNT_S, self._count_lost, producer)
+            self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
         if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):
             self._catch_up.lost(producer, last_seq - lost)
 
@@ -528,16 +532,11 @@ class IncomingBridge(Bridge):
         }
 
     async def _close(self) -> None:
-        if self._state == "closed":
-            return
         self.unpause()
-        self._state = "closed"
+        self._become_closed()
         self._on_end()
         if self._subscription is not None:
             await self._subscription.close()
-        await self._catch_up.close()
-        await self._credit.close()
-        await self._stop_jobs()
 
 
 def _with_reasons(lost: dict[str, int], dropped: dict[str, int], *, unseen: int) -> dict[str, int]:

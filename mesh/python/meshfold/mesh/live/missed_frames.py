@@ -11,7 +11,8 @@ import contextlib
 from typing import Final
 
 from meshfold.core import Address
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Subtasks, all_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, TransportEvent
 from meshfold.mesh.live.bridges import Bridges
@@ -40,7 +41,7 @@ class MissedFrames:
     """Fetches the missed frames of one node, and serves those that others missed."""
 
     def __init__(
-        self, runtime: Runtime, requester: Requester, responder: Responder, bridges: Bridges
+        self, runtime: Runtime, scope: Scope, requester: Requester, responder: Responder, bridges: Bridges
     ) -> None:
         self._runtime = runtime
         self._requester = requester
@@ -48,7 +49,8 @@ class MissedFrames:
         self._pages = Allowance(PAGES_MAX, PAGES_PER_S)
         #: the bridges that are paused, and their producers
         self._paused: dict[IncomingBridge, set[Producer]] = {}
-        self._job: asyncio.Task[None] | None = None
+        self._scope = scope
+        self._job: asyncio.Task[object] | None = None
         runtime.transport.on_event(self._on_transport_event)
         responder.serve(FRAMES, self.answer)
 
@@ -90,7 +92,7 @@ class MissedFrames:
             and self._paused
             and self._job is None
         ):
-            self._job = self._runtime.loop.create_task(self._catch_up())
+            self._job = self._scope.isolate("fetching missed frames", self._catch_up())
 
     def _pause(self) -> None:
         if self._job is not None:
@@ -105,11 +107,13 @@ class MissedFrames:
             )
 
     async def _catch_up(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            everyone = {one for producers in self._paused.values() for one in producers}
-            fetches = {one: group.create_task(self._fetch(one)) for one in everyone}
-            for bridge, producers in self._paused.items():
-                group.create_task(self._continue(bridge, [fetches[one] for one in producers]))
+        async with Subtasks() as subtasks:
+            everyone = {producer for producers in self._paused.values() for producer in producers}
+            fetches = {producer: subtasks.start(self._fetch(producer)) for producer in everyone}
+            await all_of(
+                self._continue(bridge, [fetches[producer] for producer in producers])
+                for bridge, producers in self._paused.items()
+            )
 
     async def _fetch(self, producer: Producer) -> None:
         bridges = {bridge.use: bridge for bridge, producers in self._paused.items() if producer in producers}
@@ -139,14 +143,10 @@ class MissedFrames:
 
     async def _continue(self, bridge: IncomingBridge, fetches: list[asyncio.Task[None]]) -> None:
         try:
-            await asyncio.gather(*fetches)
+            for fetch in fetches:
+                await fetch
         finally:
             # Unless the connection was lost again.
             if self._job is not None:
                 del self._paused[bridge]
                 bridge.unpause()
-
-    async def close(self) -> None:
-        """Stop fetching."""
-        if self._job is not None:
-            await end_jobs((self._job,))

@@ -16,6 +16,7 @@ from threading import get_ident
 from typing import Any
 
 from meshfold.core import EdgeCounters, Route, Tracing
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import TooLarge
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.live.activity import Activity
@@ -55,6 +56,7 @@ class OutgoingBridge(Bridge):
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         route: Route[Any],
         *,
         may_send: Callable[[Route[Any], int], bool],
@@ -74,7 +76,7 @@ class OutgoingBridge(Bridge):
         :param sent: keeps the frames that were sent
         :param write_server: accepts write requests while the bridge is open
         """
-        super().__init__(route, runtime.loop)
+        super().__init__(route, scope)
         self._graph = runtime.graph
         self._transport = runtime.transport
         self._sealer = runtime.sealer
@@ -130,21 +132,25 @@ class OutgoingBridge(Bridge):
         self._meta_requested_ns: int | None = None
         if self._credit is not None:
             self._tap.tell_credit(self._credit.credit.readers)
-        self._start(self._run)
+        self._scope.defer(self._close_tap)
+        self._scope.defer(self._flush)
+        if write_server is not None:
+            self._scope.defer(write_server.close)
+        self._scope.spawn_threadsafe("starting to send", self._run)
 
     def _on_ready(self) -> None:
         """Called in the publisher's thread when the tap is no longer empty."""
         in_loop = get_ident() == self._loop_thread and self._state == "ready"
         if in_loop and self.on_demand:
             # Nobody waits for these events, so the store gets them first.
-            self._timer = self._timer or self._loop.call_later(UNREAD_WINDOW_S, self._on_timer)
+            self._timer = self._timer or self._scope.call_later(UNREAD_WINDOW_S, self._on_timer)
         elif in_loop and self._alone and self._sends_in_publish and self._timer is None:
             self._pump()
-            self._timer = self._timer or self._loop.call_soon(self._send_burst)
+            self._timer = self._timer or self._scope.call_soon(self._send_burst)
         elif in_loop:
-            self._loop.call_soon(self._pump)
-        elif not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._pump)
+            self._scope.call_soon(self._pump)
+        else:
+            self._scope.call_soon_threadsafe(self._pump)
         self._progress_ns = self._clock.mono_ns()
         self._activity.changed.add(self._address)
 
@@ -160,11 +166,11 @@ class OutgoingBridge(Bridge):
         if self._write_server is not None:
             # Writers send their requests as soon as the route is announced.
             await self._runtime.wait_for_login()
-            await self._write_server.start()
+            await self._write_server.start(self._scope)
         await self._prepare(self.route)
         if self._credit is not None:
+            self._scope.defer(self._credit.close)
             await self._credit.start(self._on_credit)
-        self._runtime.problems.clear(f"bridge {self.route.address}")
         self._become_ready()
         self._pump()
 
@@ -178,7 +184,7 @@ class OutgoingBridge(Bridge):
 
     def wake(self) -> None:
         """Try again to send the events that wait."""
-        self._loop.call_soon(self._pump)
+        self._scope.call_soon(self._pump)
 
     def hold(self) -> None:
         """Send nothing until `resume`, because the connection was lost."""
@@ -201,16 +207,14 @@ class OutgoingBridge(Bridge):
 
     def _try_again(self) -> None:
         """Send events that had to wait. A tap that is not empty does not report further ones."""
-        problems = self._runtime.problems
-        subject = f"waiting {self.route.address}"
         self._retry = None
         self._pump()
         if self._waits_too_long():
-            problems.report(
-                subject, f"{self.route.text} is not sent: it waits for keys or policy from the voters"
+            self._scope.report(
+                "waiting", f"{self.route.text} is not sent: it waits for keys or policy from the voters"
             )
         else:
-            problems.clear(subject)
+            self._scope.clear("waiting")
 
     def _waits_too_long(self) -> bool:
         return self._retry is not None and self._transport.connected and self.stalled_s() > REPORT_S
@@ -222,7 +226,7 @@ class OutgoingBridge(Bridge):
             return
         now_s = self._loop.time()
         if now_s < self._next_s or self._transport.congested:
-            self._timer = self._loop.call_at(max(self._next_s, now_s + BATCH_WINDOW_S / 2), self._on_timer)
+            self._timer = self._scope.call_at(max(self._next_s, now_s + BATCH_WINDOW_S / 2), self._on_timer)
             return
         try:
             for _ in range(FRAMES_AT_ONCE_MAX):
@@ -232,12 +236,9 @@ class OutgoingBridge(Bridge):
                 if not self._tap.pending:
                     return
         except Exception as error:  # noqa: BLE001 - `ready` raises it
-            self._fail(error)
-            self._runtime.problems.report(
-                f"bridge {self.route.address}", f"{self.route.text} is not sent any more: {error}"
-            )
+            self._scope.fail("sending", error)
         else:
-            self._timer = self._loop.call_at(now_s, self._on_timer)
+            self._timer = self._scope.call_at(now_s, self._on_timer)
 
     def _window_s(self) -> float:
         if self.on_demand:
@@ -254,7 +255,7 @@ class OutgoingBridge(Bridge):
         stamp = self._clock.stamp()
         if not self._transport.connected or not self._may_send(self.route, stamp >> 16):
             if self._retry is None and self._tap.pending:
-                self._retry = self._loop.call_later(RETRY_S, self._try_again)
+                self._retry = self._scope.call_later(RETRY_S, self._try_again)
             return False
         events, size = self._limits()
         self._limited = not (events and size)
@@ -423,21 +424,14 @@ class OutgoingBridge(Bridge):
     def _counted(self) -> EdgeCounters:
         return self._tap.counters() if self._final is None else self._final
 
-    async def _close(self) -> None:
-        if self._state == "closed":
-            return
-        await self._stop_jobs()
-        if self._write_server is not None:
-            await self._write_server.close()
-        if self._credit is not None:
-            await self._credit.close()
+    async def _flush(self) -> None:
         self._closing = True
-        while self._final is None and self._send_frame():
+        while self._send_frame():
             if self._transport.congested:
                 await self._transport.drained()
-        if self._final is not None:
-            return
-        self._state = "closed"
+
+    def _close_tap(self) -> None:
+        self._become_closed()
         self._held = False
         self._activity.changed.add(self._address)
         last = self._tap.counters()

@@ -12,6 +12,8 @@ import contextlib
 import logging
 from typing import Final
 
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Subtasks, all_of
 from meshfold.core.errors import MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.live.bridges import Bridges
@@ -56,14 +58,16 @@ class Resumption:
     """Holds and resumes the outgoing bridges of one node, and answers other nodes that do the same."""
 
     def __init__(
-        self, runtime: Runtime, requester: Requester, responder: Responder, bridges: Bridges
+        self, runtime: Runtime, scope: Scope, requester: Requester, responder: Responder, bridges: Bridges
     ) -> None:
         self._runtime = runtime
         self._requester = requester
         self._bridges = bridges
         #: the bridges that are held, and the tags of their readers
         self._held: dict[OutgoingBridge, set[bytes]] = {}
-        self._job: asyncio.Task[None] | None = None
+        self._scope = scope.child("resumption")
+        self._job: asyncio.Task[object] | None = None
+        scope.defer(self._finish)
         runtime.transport.on_event(self._on_transport_event)
         responder.serve(POSITIONS, self.answer)
 
@@ -80,7 +84,7 @@ class Resumption:
         elif event.kind == "connected" and not self._runtime.transport.narrow:
             self._bridges.wake()
             if self._held and self._job is None:
-                self._job = self._runtime.loop.create_task(self._resume())
+                self._job = self._scope.isolate("resuming shared routes", self._resume())
 
     def _hold(self) -> None:
         if self._job is not None:
@@ -95,10 +99,12 @@ class Resumption:
 
     async def _resume(self) -> None:
         sent = self._bridges.sent.by_subject(self._runtime.clock.now_ms())
-        async with asyncio.TaskGroup() as group:
-            asked = {tag: group.create_task(self._positions(tag, read)) for tag, read in self._read().items()}
-            for bridge, tags in self._held.items():
-                group.create_task(self._resume_one(bridge, [asked[tag] for tag in tags], sent))
+        async with Subtasks() as subtasks:
+            asked = {tag: subtasks.start(self._positions(tag, read)) for tag, read in self._read().items()}
+            await all_of(
+                self._resume_one(bridge, [asked[tag] for tag in tags], sent)
+                for bridge, tags in self._held.items()
+            )
 
     def _read(self) -> dict[bytes, list[str]]:
         """The addresses of the held routes, by reader."""
@@ -148,7 +154,7 @@ class Resumption:
                 timeout_s *= 2
             await asyncio.sleep(PAUSE_S)
 
-    async def close(self) -> None:
+    async def _finish(self) -> None:
         """Wait for the connection and for the resumption, so that the last events and counters reach the readers.
 
         A connection may have ended without this node knowing yet, so it is tested first.

@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportTimeout
 from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.protocol.live import (
@@ -129,11 +129,11 @@ class _Fetch:
 class RetainedClient:
     """Fetches the retained values for the bridges of one node."""
 
-    def __init__(self, requester: Requester, directory: Directory) -> None:
+    def __init__(self, scope: Scope, requester: Requester, directory: Directory) -> None:
         self._requester = requester
         self._directory = directory
         self._queues: dict[bytes, deque[_Fetch]] = {}
-        self._jobs = BackgroundTasks()
+        self._scope = scope
 
     async def fetch(self, owner: bytes, address: str, form: Literal["d", "m"], after: int = 0) -> Retained:
         """Fetch the newest event of every key of a route from the owner with this tag.
@@ -149,7 +149,7 @@ class RetainedClient:
         queue = self._queues.get(owner)
         if queue is None:
             queue = self._queues[owner] = deque()
-            self._jobs.start(self._run(owner, queue))
+            self._scope.isolate("fetching retained values", self._run(owner, queue))
         queue.append(fetch)
         return await fetch.result
 
@@ -200,7 +200,3 @@ class RetainedClient:
             fetch.fail(TransportTimeout(f"not all of {fetch.address} came", timeout_s=FETCH_S))
         else:
             queue.append(fetch)
-
-    async def close(self) -> None:
-        """Cancel the queries."""
-        await self._jobs.close()

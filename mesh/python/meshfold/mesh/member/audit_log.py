@@ -7,15 +7,15 @@ thread, followed by a signed head, and once more at the end.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import os
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.model.problems import Problems
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import uninterrupted
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.security import AuditChain, AuditReport, NodeKeys, read_audit
 
@@ -32,6 +32,8 @@ PENDING_EACH_MAX: Final = 128
 #: Entries in one answer to `audit`.
 TAIL_MAX: Final = 2000
 TAIL_BYTES_MAX: Final = 700 * 1024
+
+_log = logging.getLogger("meshfold.mesh")
 
 
 class _Entry(NamedTuple):
@@ -63,7 +65,6 @@ class AuditLog:
         #: entries beyond the bounds, by principal: only counted
         self._overflow: Counter[str] = Counter()
         self._writing = asyncio.Lock()
-        self._job: asyncio.Task[None] | None = None
         #: why the log of earlier runs does not verify; it was renamed then
         self.broken = ""
 
@@ -101,26 +102,24 @@ class AuditLog:
             self._entries[who] += 1
         self._pending[entry] = _Noted(known.first_ms, known.count + count)
 
-    def start(self, problems: Problems) -> None:
-        """Write every `WRITE_S` from now on. A disk that fails is reported as a problem, and tried again."""
-        self._job = asyncio.get_running_loop().create_task(self._run(problems))
+    def start(self, scope: Scope) -> None:
+        """Write every `WRITE_S` from now on, and when the scope closes. A disk that fails is a problem, and is tried again."""
+        scope.defer(self._flush_last)
+        scope.every("writing", WRITE_S, self.flush, at_once=False, problem="the audit log cannot be written")
 
-    async def _run(self, problems: Problems) -> None:
-        while True:
-            await asyncio.sleep(WRITE_S)
-            try:
-                await self.flush()
-                problems.clear("audit")
-            except OSError as error:
-                problems.report("audit", f"the audit log cannot be written: {error.strerror}")
+    async def _flush_last(self) -> None:
+        try:
+            await self.flush()
+        except OSError as error:
+            _log.warning("the last entries of the audit log cannot be written: %s", error)
 
     async def flush(self) -> None:
         """Write the pending entries with a signed head. They are on disk on return.
 
         :raises OSError: if they cannot be written; they stay pending
         """
-        # Shielded: a cancelled caller must not let the next write begin before this one has ended.
-        await asyncio.shield(asyncio.ensure_future(self._write()))
+        # A cancelled caller must not let the next write begin before this one has ended.
+        await uninterrupted(self._write())
 
     async def _write(self) -> None:
         async with self._writing:
@@ -199,11 +198,3 @@ class AuditLog:
             kept = kept[len(kept) // 2 :]
         first = len(kept) == len(lines) and not self._path.with_name("audit.log.1").exists()
         return {"lines": kept, "first": first, "holds": not report.broken, "broken": report.broken}
-
-    async def close(self) -> None:
-        """Write what is pending, if the log was opened and the disk allows it."""
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._job = None
-            with contextlib.suppress(OSError):
-                await self.flush()

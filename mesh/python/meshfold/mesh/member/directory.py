@@ -1,7 +1,7 @@
 """The members of the mesh as this node knows them: verified identities, and the last heartbeat of each.
 
 Invariants: an identity is added only after the signature of a pinned issuer was verified; the table is bounded; a member is
-alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not a closing one.
+alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not its last one.
 """
 
 from __future__ import annotations
@@ -200,7 +200,8 @@ class Directory:
                 heartbeat = structs.replace(
                     heartbeat, routes=last.heartbeat.routes, reads=last.heartbeat.reads
                 )
-        if last is None or fresh or heartbeat.closing or now_ns - last.at_mono_ns > MEMBER_TIMEOUT_S * 1e9:
+        ended = heartbeat.closing or bool(heartbeat.failure)
+        if last is None or fresh or ended or now_ns - last.at_mono_ns > MEMBER_TIMEOUT_S * 1e9:
             self.revision += 1
         before = None if last is None else last.heartbeat
         if difference is not None and not heartbeat.brief and _same_lists(before, difference.before):
@@ -209,7 +210,7 @@ class Directory:
             named_before = _named(before)
             named_now = _named(heartbeat)
             self._index(tag, named_before - named_now, named_now - named_before)
-        self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, heartbeat.closing, routes_ns)
+        self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, ended, routes_ns)
         return fresh
 
     def _index(self, tag: bytes, gone: Collection[str], new: Collection[str]) -> None:
@@ -262,6 +263,11 @@ class Directory:
         """Whether the node was heard once and is not alive now."""
         return tag in self._seen and not self.alive(tag)
 
+    def failure(self, name: str) -> str:
+        """Why the node with this name has ended, in its own words on one line. Empty unless its last heartbeat said so."""
+        failures = (seen.heartbeat.failure for seen in self._seen.values() if seen.heartbeat.name == name)
+        return "".join(char if char.isprintable() else " " for char in next(filter(None, failures), ""))
+
     def gone(self, tag: bytes, after_s: float) -> bool:
         """Whether a node that was heard has closed, or was silent for `after_s` seconds."""
         seen = self._seen[tag]
@@ -283,7 +289,7 @@ class Directory:
                 tag.hex(),
                 seen.incarnation.hex(),
                 self.alive(tag),
-                seen.closed,
+                seen.heartbeat.closing,
                 int(self._age_s(seen) * 1000),
             )
             for tag, seen in self._seen.items()

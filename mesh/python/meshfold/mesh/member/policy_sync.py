@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
@@ -43,9 +43,12 @@ WRAP_OVERLAP_S: Final = 120.0
 class PolicySync:
     """Receives policy and keys of one node."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, scope: Scope) -> None:
         self._runtime = runtime
-        self.voter_list = VoterListSync(runtime)
+        self._scope = scope
+        scope.defer(lambda: asyncio.to_thread(runtime.store.restart_state.close))
+        scope.defer(self._save)
+        self.voter_list = VoterListSync(runtime, scope.child("voter list"))
         self.saved_keys = SavedKeys(runtime)
         #: the policy for which this voter last saved a packet to itself
         self._own_rank = (0, 0)
@@ -62,7 +65,6 @@ class PolicySync:
         self._erasing = frozenset[str]()
         #: when the replaced wrapping key is dropped, by the monotonic clock
         self._old_wrap_ends_ms: int | None = None
-        self._job: asyncio.Task[None] | None = None
         self.subscriptions: tuple[Subscribed, ...] = ()
 
     def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
@@ -81,10 +83,9 @@ class PolicySync:
         cluster = runtime.context.cluster
         if persistent:
             state.acquire()
-            loop = asyncio.get_running_loop()
 
             def on_done(path: Path, error: OSError | None) -> None:
-                loop.call_soon_threadsafe(self._on_file_done, path, error)
+                self._scope.call_soon_threadsafe(partial(self._on_file_done, path, error))
 
             state.save_in_background(on_done)
             start, windows = await asyncio.to_thread(
@@ -125,12 +126,7 @@ class PolicySync:
             await transport.subscribe(own, self._on_packet),
             await transport.subscribe(subjects.every("p"), self._on_policy),
         )
-        self._job = asyncio.get_running_loop().create_task(self._run())
-
-    async def _run(self) -> None:
-        while True:
-            await asyncio.sleep(TICK_S)
-            self._tick()
+        self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
 
     def _tick(self) -> None:
         """Do what is due: ask for a late policy, follow a clock that was set, expire frames and the old wrapping key."""
@@ -248,9 +244,9 @@ class PolicySync:
         fresh = names - state.shredded()
         if fresh:
             wrap = state.rotate_wrap(runtime.keys, runtime.identity)
-            runtime.loop.call_soon_threadsafe(self._on_wrap_replaced, wrap.raw)
+            self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
             state.note_shredded(fresh)
-        runtime.loop.call_soon_threadsafe(self._on_erased, names)
+        self._scope.call_soon_threadsafe(partial(self._on_erased, names))
 
     def _announce_wrap(self, record: bytes) -> None:
         """Have messages to this node sealed to its newest wrapping key. A voter also sends key packets to itself."""
@@ -299,15 +295,10 @@ class PolicySync:
                 group=GROUP,
             )
 
-    async def close(self) -> None:
+    async def _save(self) -> None:
         """Save the replay windows, as after a clean stop."""
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._job = None
-        await self.voter_list.close()
         self.saved_keys.save()
         state = self._runtime.store.restart_state
         if self._runtime.start_record is not None:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(state.save_windows, self._runtime.opener.replay.save())
-        await asyncio.to_thread(state.close)

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from typing import Final
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.core.ports import Message, Subscribed, TransportEvent
 from meshfold.mesh.base.files import write_private
@@ -30,7 +30,8 @@ ANSWERS_PER_S: Final = 4
 class VoterListSync:
     """Receives the voter list at one node. At a voter it also sends it."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, scope: Scope) -> None:
+        self._scope = scope
         self._runtime = runtime
         self._known = runtime.known_voters
         self._asked_ms = -ASK_MS
@@ -38,11 +39,14 @@ class VoterListSync:
         self._answers = Allowance(ANSWERS_MAX, ANSWERS_PER_S)
         self._saving = asyncio.Lock()
         self._saved: VoterState | None = None
-        self._jobs = BackgroundTasks()
-        self._known.on_change(lambda: self._jobs.start(self._save_or_report()))
+        self._changed = asyncio.Event()
+        self._known.on_change(self._changed.set)
 
     async def start(self) -> None:
         """Subscribe, and ask for the list. With a login from a version that had no voter lists, this waits for the next login."""
+        self._scope.when("saving", self._changed, self.save, problem="the voter list cannot be saved")
+        # A write that has begun is finished.
+        self._scope.defer(self._saving.acquire)
         await self._subscribe()
         self._runtime.transport.on_event(self._on_transport_event)
 
@@ -58,7 +62,7 @@ class VoterListSync:
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind == "connected":
-            self._jobs.start(self._subscribe())
+            self._scope.isolate("subscribing", self._subscribe())
 
     def _digest(self) -> bytes:
         return hashlib.sha256(self._known.state().encode()).digest()
@@ -70,7 +74,7 @@ class VoterListSync:
         if self.subscribed and now_ms - self._asked_ms >= ASK_MS:
             self._asked_ms = now_ms
             subject = runtime.subjects.voter_list_wanted(runtime.identity.tag)
-            self._jobs.start(runtime.transport.publish(subject, self._digest()))
+            self._scope.isolate("asking", runtime.transport.publish(subject, self._digest()))
 
     def _on_list(self, message: Message) -> None:
         try:
@@ -94,7 +98,7 @@ class VoterListSync:
         except ValueError:
             self._runtime.refusals.reject("address", message.subject)
         else:
-            self._jobs.start(self.publish(tag))
+            self._scope.isolate("answering", self.publish(tag))
 
     async def publish(self, to: bytes | None = None) -> None:
         """Send the list to the node with a tag, or to all."""
@@ -113,15 +117,3 @@ class VoterListSync:
             if files.writer is not None and state != self._saved:
                 await asyncio.to_thread(write_private, files.folder / VOTER_LIST_FILE, state.encode())
                 self._saved = state
-
-    async def _save_or_report(self) -> None:
-        try:
-            await self.save()
-            self._runtime.problems.clear("voter list")
-        except OSError as error:
-            self._runtime.problems.report("voter list", f"the voter list cannot be saved: {error}")
-
-    async def close(self) -> None:
-        """Finish writing, and stop."""
-        async with self._saving:
-            await self._jobs.close()

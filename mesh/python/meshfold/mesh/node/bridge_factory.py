@@ -6,6 +6,7 @@ from typing import Any, Final, Literal
 
 from meshfold.consensus import Fence
 from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import KeyMissing, WiringError
 from meshfold.core.model.policy import FlowPolicy, builtin_policy, resolve
 from meshfold.core.model.registry import Action
@@ -34,6 +35,7 @@ class BridgeFactory:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         bridges: Bridges,
         policy_sync: PolicySync,
         voter_client: VoterClient,
@@ -42,6 +44,7 @@ class BridgeFactory:
         discovery: Discovery,
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._bridges = bridges
         self._policy_sync = policy_sync
         self._voter_client = voter_client
@@ -82,6 +85,7 @@ class BridgeFactory:
         self._bridges.check_room_to_share(route)
         bridge = OutgoingBridge(
             runtime,
+            self._scope,
             route,
             may_send=self.may_send,
             wants_metadata=self._contacts.wants_metadata,
@@ -105,7 +109,7 @@ class BridgeFactory:
             if fence is not None:
                 check_request_route(route)
             return None
-        server = WriteServer(self._runtime, route, fence)
+        server = WriteServer(self._runtime, self._scope, route, fence)
         self._bridges.write_servers[route.address] = server
         return server
 
@@ -166,12 +170,15 @@ class BridgeFactory:
         self._bridges.check_room_to_read(route)
         bridge = IncomingBridge(
             runtime,
+            self._scope,
             route,
             form=form,
             policy_sync=self._policy_sync,
             retained=self._retained,
             on_end=self._bridges.uses_changed,
         )
+        if known is not None and known.state == "failed":
+            known.close()
         self._bridges.add_incoming(bridge)
-        runtime.loop.call_soon_threadsafe(self._discovery.seek)
+        self._scope.call_soon_threadsafe(self._discovery.seek)
         return bridge

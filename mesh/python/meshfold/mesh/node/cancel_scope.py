@@ -7,7 +7,7 @@ import logging
 import signal
 import threading
 
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.concurrency.scope import error_text
 
 __all__ = ("CancelScope",)
 
@@ -17,33 +17,46 @@ log = logging.getLogger("meshfold.node")
 class CancelScope:
     """Ends a block with an error that only a restart of the program can repair, as `asyncio.TaskGroup` ends its block.
 
-    :param own_loop: whether the node has its own event loop in a thread. Then the main thread is interrupted; otherwise the
-        current task is cancelled.
+    Create it in the task that runs the block.
     """
 
-    def __init__(self, *, own_loop: bool) -> None:
-        self._task = None if own_loop else asyncio.current_task()
+    def __init__(self) -> None:
+        self._task = asyncio.current_task()
         self._cancelling = self._task.cancelling() if self._task is not None else 0
-        self._error: MeshfoldError | None = None
+        self._error: BaseException | None = None
+        self._in_block = True
+        self._cancelled = False
 
-    def cancel(self, error: MeshfoldError) -> None:
+    def continue_in_main_thread(self) -> None:
+        """Note that the block is no task, because the node has its own event loop in a thread."""
+        self._task = None
+
+    def cancel(self, error: BaseException) -> None:
         """End the block with this error. Later errors are ignored."""
         if self._error is not None:
             return
         self._error = error
-        log.critical("this program ends: %s", error)
+        log.critical("this program ends: %s", error_text(error))
+        if not self._in_block:
+            return
         if self._task is None:
             main = threading.main_thread().ident
             assert main is not None
             # Like Ctrl+C, a signal also interrupts a call that blocks the main thread.
             signal.pthread_kill(main, signal.SIGINT)
         else:
-            self._task.cancel()
+            self._cancelled = self._task.cancel()
+
+    def leave(self) -> None:
+        """Note that the block has ended. An error no longer interrupts anything, and `exit` still raises it."""
+        self._in_block = False
 
     def exit(self, kind: type[BaseException] | None) -> None:
-        """At the end of the block: raise the error instead of the interruption `kind` that it caused."""
+        """After the node has closed: raise the error instead of the interruption `kind` that it caused."""
         if self._error is None:
             return
-        others = self._task is not None and self._task.uncancel() > self._cancelling
+        if self._task is not None and self._cancelled:
+            self._task.uncancel()
+        others = self._task is not None and self._task.cancelling() > self._cancelling
         if kind is None or kind is KeyboardInterrupt or (kind is asyncio.CancelledError and not others):
             raise self._error

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from meshfold.core import Graph
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.discovery import Discovery
@@ -35,6 +36,7 @@ class Failover:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         requester: Requester,
         responder: Responder,
         voters: VoterClient,
@@ -43,6 +45,8 @@ class Failover:
         durable: Callable[[], DurableRoutes],
     ) -> None:
         self._runtime = runtime
+        self._works_scope = scope.child("failover")
+        self._queues_scope = scope.child("queues")
         self._requester = requester
         self._responder = responder
         self._voters = voters
@@ -55,7 +59,7 @@ class Failover:
         """The declared work."""
         from meshfold.mesh.work.works import Works
 
-        return Works(self._runtime, self._durable(), self._voters, self._electorate)
+        return Works(self._runtime, self._works_scope, self._durable(), self._voters, self._electorate)
 
     @cached_property
     def queues(self) -> Queues:
@@ -65,7 +69,12 @@ class Failover:
         electorate = self._electorate
         find = self._discovery.find
         return Queues(
-            self._runtime, self._requester, self._responder, electorate, lambda tag: find(id=tag.hex())
+            self._runtime,
+            self._queues_scope,
+            self._requester,
+            self._responder,
+            electorate,
+            lambda tag: find(id=tag.hex()),
         )
 
     def starter(
@@ -109,10 +118,3 @@ class Failover:
     def figures(self) -> list[dict[str, Any]]:
         """Return the rows of `Works.figures`."""
         return self.works.figures() if "works" in vars(self) else []
-
-    async def close(self) -> None:
-        """Hand everything over to other nodes."""
-        if "queues" in vars(self):
-            await self.queues.close()
-        if "works" in vars(self):
-            await self.works.close()

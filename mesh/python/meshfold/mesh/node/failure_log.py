@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import Final
 
 from meshfold.core import Graph
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 
 __all__ = ("FailureLog",)
 
@@ -23,22 +22,11 @@ class FailureLog:
         self._node = node
         self._graph = graph
         self._logged = 0
-        self._job: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        """Check every `CHECK_S` from now on."""
-        self._job = asyncio.get_running_loop().create_task(self._run())
-
-    async def close(self) -> None:
-        """Check a last time."""
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._check()
-
-    async def _run(self) -> None:
-        while True:
-            await asyncio.sleep(CHECK_S)
-            self._check()
+    def start(self, scope: Scope) -> None:
+        """Check every `CHECK_S` from now on, and when the scope closes."""
+        scope.defer(self._check)
+        scope.every("logging failures of the graph", CHECK_S, self._check, at_once=False)
 
     def _check(self) -> None:
         count, last = self._graph.failures()

@@ -38,7 +38,7 @@ from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.telemetry import find_trace, trace_document
-from meshfold.mesh.voter.voter_services import VoterServices
+from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.security import Identity
 
 __all__ = ("NodeHandlers",)
@@ -56,7 +56,7 @@ class NodeHandlers:
         receiver: HeartbeatReceiver,
         discovery: Discovery,
         clock_check: ClockCheck,
-        voter: VoterServices,
+        voter: VoterRole,
         metrics: MetricsSnapshot,
         failover: Failover,
         electorate: MeshElectorate,
@@ -157,6 +157,9 @@ class NodeHandlers:
             problems.append(f"voter {runtime.name} takes no part: {disk}; make room, or replace the disk")
         problems += self._clock_check.problems()
         for name in self._voter.silent_members():
+            if failure := runtime.directory.failure(name):
+                problems.append(f"{name} has failed and ended: {failure}; see its log, and start it again")
+                continue
             votes = any(one.name == name for one in runtime.voters)
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             problems.append(

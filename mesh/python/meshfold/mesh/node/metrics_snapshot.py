@@ -13,7 +13,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
-from meshfold.mesh.voter.voter_services import VoterServices
+from meshfold.mesh.voter.voter_role import VoterRole
 
 __all__ = ("MetricsSnapshot", "queue_rows")
 
@@ -26,7 +26,7 @@ class MetricsSnapshot:
         runtime: Runtime,
         bridges: Bridges,
         receiver: HeartbeatReceiver,
-        voter: VoterServices,
+        voter: VoterRole,
         failover: Failover,
         outboxes: Callable[[], list[dict[str, Any]]],
     ) -> None:

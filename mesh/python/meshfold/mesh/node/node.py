@@ -84,7 +84,8 @@ class Node:
     Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
     event loop in a thread, and calls block. `share` and `read` return bridges; see `Bridge` for their guarantees.
 
-    If the disk of a voter fails for good, the block ends with `StoreUnavailable`, so that the program can be restarted.
+    If a part fails that the node cannot do without, the block is interrupted and raises that error, so that the program can be
+    restarted. For example, it raises `StoreUnavailable` if the disk of a voter fails for good.
     """
 
     def __init__(
@@ -334,7 +335,7 @@ class Node:
         from meshfold.mesh.sites.merge import Merge
 
         session = self._running()
-        return session.durable.merge(into, lambda: Merge(session.site_parts(), r, sites, into))
+        return session.durable.merge(into, lambda scope: Merge(session.site_parts(), scope, r, sites, into))
 
     def request(
         self,
@@ -725,7 +726,7 @@ class Node:
     async def __aenter__(self) -> Self:
         check_process(self._pid)
         self._loop = asyncio.get_running_loop()
-        scope = self._scope = CancelScope(own_loop=self._thread is not None)
+        scope = self._scope = CancelScope()
         self._serve_health(self._loop)
         session = Session(
             self._name,
@@ -740,9 +741,10 @@ class Node:
         try:
             await session.start(self._wait_s, needs_keys=self._needs_keys)
         except BaseException as error:
-            await self._end()
-            scope.exit(type(error))
+            await self._end(type(error))
             raise
+        if self._thread is not None:
+            scope.continue_in_main_thread()
         self._started = True
         return self
 
@@ -757,7 +759,9 @@ class Node:
             source = HealthSource(loop, found, lambda: self._started)
             self._leave_health = share_health(self._health_listen, source)
 
-    async def _end(self) -> None:
+    async def _end(self, kind: type[BaseException] | None) -> None:
+        assert self._scope is not None
+        self._scope.leave()
         session = self._session
         self._session = None
         try:
@@ -769,15 +773,13 @@ class Node:
             if leave is not None:
                 # In a thread, because it waits for requests that this loop answers.
                 await asyncio.to_thread(leave)
+            self._scope.exit(kind)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if os.getpid() != self._pid:
-            return
-        await self._end()
-        if self._scope is not None:
-            self._scope.exit(kind)
+        if os.getpid() == self._pid and self._session is not None:
+            await self._end(kind)
 
     def __enter__(self) -> Self:
         check_process(self._pid)

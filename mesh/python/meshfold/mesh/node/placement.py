@@ -142,6 +142,7 @@ class NodePlacement:
                 most = min(most, CREDIT_CLASSES["bulk_payload"].envelopes)
             self._windows[r, reader] = ReaderWindow(
                 session.runtime,
+                session.scope.child(f"window of {r.text} for {reader}"),
                 session.requester,
                 partial(session.discovery.find, name=reader),
                 self._bridges[r, True, False],

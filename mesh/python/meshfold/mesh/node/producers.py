@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import parse_event_id
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import Subtasks
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.discovery import Discovery
@@ -96,14 +96,12 @@ class Producers:
         return tree
 
     async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Tree:
-        tasks = [asyncio.create_task(self._ask(link, "site_why", event, depth, SITES_S)) for link in links]
-        try:
+        async with Subtasks() as subtasks:
+            tasks = [subtasks.start(self._ask(link, "site_why", event, depth, SITES_S)) for link in links]
             for answer in asyncio.as_completed(tasks):
                 with contextlib.suppress(MeshfoldError):
                     if (tree := await answer) is not None:
                         return tree
-        finally:
-            await end_jobs(tasks)
         return {}
 
 

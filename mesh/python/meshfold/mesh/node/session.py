@@ -7,12 +7,14 @@ End: flush the bridges, send a last heartbeat, drain the transport, save the sta
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Graph
+from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.missed_frames import MissedFrames
@@ -49,7 +51,7 @@ from meshfold.mesh.rpc.write_client import WriteClient
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.mesh.voter.voter_role import VoterRole
-from meshfold.mesh.voter.voter_services import VoterServices
+from meshfold.mesh.voter.voter_services import VoterParts
 
 if TYPE_CHECKING:
     from meshfold.mesh.sites.parts import Parts
@@ -58,10 +60,30 @@ if TYPE_CHECKING:
 __all__ = ("Session",)
 
 
+#: Seconds that the program of a failed node has to leave its block. After that the node closes by itself.
+LEAVE_S: Final = 5.0
+
+
+class _Stages(NamedTuple):
+    """The scopes of a node. They close from the last to the first."""
+
+    control_log: Scope
+    #: keys, policy and audit log on the disk
+    state: Scope
+    connection: Scope
+    #: answers and heartbeats
+    presence: Scope
+    #: what a voter does, renewals, and checks
+    services: Scope
+    live: Scope
+    durable: Scope
+    work: Scope
+
+
 class Session:
     """The running parts of one node.
 
-    :param fail: ends the node with an error that only a restart of the program can repair
+    :param fail: ends the block of the node with the error of a part that has failed
     """
 
     def __init__(
@@ -73,57 +95,95 @@ class Session:
         telemetry: TelemetrySettings,
         *,
         quiet: bool = False,
-        fail: Callable[[MeshfoldError], None],
+        fail: Callable[[BaseException], None],
     ) -> None:
         runtime = self.runtime = create_runtime(name, context, enrolment, graph, telemetry, quiet=quiet)
         #: the event loop that everything of the node runs in
         self.loop = runtime.loop
         #: the clock that stamps its messages
         self.hlc = runtime.clock
+        self._fail = fail
+        #: owns all tasks and cleanups of the node
+        self.scope = Scope(name, runtime.problems, on_failure=self._on_failure)
+        self.scope.defer(lambda: asyncio.to_thread(runtime.recorder.close))
+        stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
         bridges = self.bridges = Bridges()
         runtime.recorder.attributes = span_attributes(runtime, bridges)
 
         requester = self.requester = Requester(runtime)
-        responder = self.responder = Responder(runtime)
-        policy_sync = self.policy_sync = PolicySync(runtime)
+        responder = self.responder = Responder(runtime, stages.presence.child("queries"))
+        policy_sync = self.policy_sync = PolicySync(runtime, stages.state.child("policy"))
         voters = self.voter_client = VoterClient(runtime, requester, responder, policy_sync.voter_list)
         clock_check = self.clock_check = ClockCheck(runtime, requester, responder)
-        self._voter_watch = VoterWatch(runtime)
-        self._failure_log = FailureLog(runtime.name, runtime.graph)
-
-        self.credentials = Credentials(runtime, responder, voters, policy_sync, self._take_part)
-        voter = self.voter = VoterServices(
-            runtime, requester, responder, voters, policy_sync, clock_check, bridges, fail=fail
+        parts = VoterParts(runtime, requester, responder, voters, policy_sync, clock_check, bridges)
+        voter = self.voter = VoterRole(parts, stages.services.child("role"), stages.control_log)
+        self.credentials = Credentials(
+            runtime, stages.services.child("credentials"), responder, voters, policy_sync, self._take_part
         )
-        self._voter_role = VoterRole(runtime, responder, policy_sync.voter_list, voter)
         policy_sync.on_policy(lambda record: bridges.wake())
 
         contacts = self.contacts = Contacts(runtime, bridges)
         self._key_relay = KeyRelay(runtime, requester, responder, voters, policy_sync, contacts)
-        self.heartbeats = Heartbeats(runtime, responder, bridges, contacts, voter.status)
+        self.heartbeats = Heartbeats(
+            runtime, stages.presence.child("heartbeats"), responder, bridges, contacts, voter.status
+        )
         receiver = self.heartbeat_receiver = HeartbeatReceiver(
-            runtime, bridges, clock_check, self.heartbeats, policy_sync.keys_wanted
+            runtime,
+            stages.presence.child("receiver"),
+            bridges,
+            clock_check,
+            self.heartbeats,
+            policy_sync.keys_wanted,
         )
-        discovery = self.discovery = Discovery(
-            runtime, requester, voters, bridges, contacts, self.heartbeats, receiver
-        )
-
-        self._retained = RetainedClient(requester, runtime.directory)
-        self._resumption = Resumption(runtime, requester, responder, bridges)
-        self._missed_frames = MissedFrames(runtime, requester, responder, bridges)
-        RetainedServer(runtime, responder, bridges)
-        self.bridge_factory = BridgeFactory(
-            runtime, bridges, policy_sync, voters, self._retained, contacts, discovery
-        )
-        self.write_client = WriteClient(runtime, requester, bridges.write_servers, discovery.seek_owner)
+        self._create_live_parts()
+        discovery = self.discovery
+        stages.work.defer(self._payload_client().close)
         self.electorate = MeshElectorate(voters)
         self.failover = Failover(
-            runtime, requester, responder, voters, self.electorate, discovery, lambda: self.durable
+            runtime,
+            stages.work,
+            requester,
+            responder,
+            voters,
+            self.electorate,
+            discovery,
+            lambda: self.durable,
         )
         bridges.on_producer_ended = self.failover.producer_ended
         self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
         self.handlers = self._answer_queries()
-        self._payloads = self._payload_client()
+
+    def _create_live_parts(self) -> None:
+        """They end in reverse order, so the bridges are flushed when the others have delivered what they still had."""
+        runtime = self.runtime
+        requester = self.requester
+        responder = self.responder
+        bridges = self.bridges
+        voters = self.voter_client
+        scope = self._stages.live
+        bridge_scope = scope.child("bridges")
+        scope.defer(partial(_close_bridges, bridge_scope))
+        self.discovery = Discovery(
+            runtime,
+            scope.child("discovery"),
+            requester,
+            voters,
+            bridges,
+            self.contacts,
+            self.heartbeats,
+            self.heartbeat_receiver,
+        )
+        scope.defer(bridges.freeze_uses)
+        MissedFrames(runtime, scope.child("missed frames"), requester, responder, bridges)
+        Resumption(runtime, scope, requester, responder, bridges)
+        self.write_client = WriteClient(
+            runtime, scope.child("writes"), requester, bridges.write_servers, self.discovery.seek_owner
+        )
+        retained = RetainedClient(scope.child("retained values"), requester, runtime.directory)
+        RetainedServer(runtime, responder, bridges)
+        self.bridge_factory = BridgeFactory(
+            runtime, bridge_scope, bridges, self.policy_sync, voters, retained, self.contacts, self.discovery
+        )
 
     def _answer_queries(self) -> NodeHandlers:
         runtime = self.runtime
@@ -166,7 +226,7 @@ class Session:
             self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send
         )
         payloads = StoredPayloads(self.runtime, self.voter_client, log)
-        return DurableRoutes(self.runtime, self.responder, self.bridges, log, payloads)
+        return DurableRoutes(self.runtime, self._stages.durable, self.responder, self.bridges, log, payloads)
 
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""
@@ -178,7 +238,7 @@ class Session:
         return self.durable.figures() if "durable" in vars(self) else []
 
     async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
-        """Connect and take part.
+        """Connect and take part. After an error, `close` ends what was started.
 
         :param wait_s: seconds to wait for a server that cannot be reached. None: a voter waits until it can, others do not wait.
         :param needs_keys: False for a node that only sends queries; it also starts if no voter answers
@@ -187,6 +247,7 @@ class Session:
         :raises MeshfoldError: as the parts raise
         """
         runtime = self.runtime
+        stages = self._stages
         persistent = self._is_persistent()
         await self.policy_sync.restore(persistent=persistent)
         if persistent:
@@ -194,9 +255,10 @@ class Session:
             runtime.audit.note(runtime.name, "start", "", True, f"life {runtime.graph.incarnation.hex()}")
         runtime.recorder.start()
         await self._connect(wait_s)
+        stages.connection.defer(runtime.transport.close)
         if runtime.recorder.settings.endpoint is not None:
             await runtime.recorder.hops.start(runtime.transport, runtime.subjects.inbox(runtime.identity.tag))
-        await self._voter_role.open()
+        await self.voter.open()
         await self.policy_sync.voter_list.start()
         if not runtime.quiet:
             # Another process may run as this node. Queries for it are not ours to answer.
@@ -204,14 +266,14 @@ class Session:
         await self.credentials.begin(needs_keys=needs_keys)
         await self.policy_sync.start()
         if persistent:
-            runtime.audit.start(runtime.problems)
+            runtime.audit.start(stages.state.child("audit log"))
         self.credentials.start()
         if not runtime.quiet:
-            self.clock_check.start()
-            self._voter_watch.start()
-            self._failure_log.start()
-            self._key_relay.start()
-        await self._voter_role.start()
+            self.clock_check.start(stages.services)
+            VoterWatch(runtime).start(stages.services)
+            FailureLog(runtime.name, runtime.graph).start(stages.services)
+            self._key_relay.start(stages.services)
+        await self.voter.start()
 
     def _is_persistent(self) -> bool:
         """Whether this node keeps state on disk. The operator may run many times at once; only one of them does."""
@@ -229,7 +291,7 @@ class Session:
         runtime = self.runtime
         if wait_s is None:
             wait_s = math.inf if runtime.is_voter else 0.0
-        await connect_within(runtime.transport, runtime.name, wait_s)
+        await connect_within(runtime.transport, runtime.name, wait_s, self._stages.connection)
 
     async def _take_part(self) -> None:
         """Exchange heartbeats, once this node has keys and a grant."""
@@ -238,31 +300,20 @@ class Session:
             self.heartbeats.start()
         self.discovery.start()
 
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        if self.heartbeats.failure:
+            return
+        self.heartbeats.failure = f"{name}: {error_text(error)}"
+        self.scope.report("failure", f"it has failed, and ends: {self.heartbeats.failure}")
+        self.scope.call_later(LEAVE_S, self.scope.close_soon)
+        self._fail(error)
+
     async def close(self) -> None:
-        """Flush, say goodbye and stop. Idempotent."""
-        runtime = self.runtime
-        await self.failover.close()
-        self._payloads.close()
-        if "durable" in vars(self):
-            await self.durable.close()
-        await self._retained.close()
-        await self.write_client.close()
-        await self._resumption.close()
-        await self._missed_frames.close()
-        self.bridges.freeze_uses()
-        await self.discovery.close()
-        await self.bridges.close(runtime.problems)
-        await self.clock_check.close()
-        await self._voter_watch.close()
-        await self._failure_log.close()
-        await self._key_relay.close()
-        await self.credentials.close()
-        await self._voter_role.stop()
-        await self.heartbeats.close()
-        await self.heartbeat_receiver.close()
-        await self.responder.close()
-        await runtime.transport.close()
-        await runtime.audit.close()
-        await self.policy_sync.close()
-        await self.voter.close()
-        await asyncio.to_thread(runtime.recorder.close)
+        """Flush, say goodbye and stop. Idempotent. Raises as `Scope.close`."""
+        await self.scope.close()
+
+
+async def _close_bridges(scope: Scope) -> None:
+    """A bridge that cannot be flushed has logged that, and has counted its events as lost."""
+    with contextlib.suppress(MeshfoldError):
+        await scope.close()

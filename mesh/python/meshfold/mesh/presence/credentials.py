@@ -18,7 +18,8 @@ from typing import Final
 
 from msgspec import structs
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Subtasks, wait_for_event
 from meshfold.core.errors import (
     FrameRejected,
     GrantDenied,
@@ -88,12 +89,14 @@ class Credentials:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         responder: Responder,
         voter_client: VoterClient,
         policy_sync: PolicySync,
         take_part: Callable[[], Awaitable[None]],
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._voter_client = voter_client
         self._policy_sync = policy_sync
         self._take_part = take_part
@@ -104,7 +107,7 @@ class Credentials:
         self._renew_login = False
         #: pause before the next login, if the server refused the last one
         self._refused_s = 0.0
-        self._job: asyncio.Task[None] | None = None
+        self._started = False
         #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
@@ -131,8 +134,8 @@ class Credentials:
         if not self._runtime.grants:
             await self._refresh(renew_login=False)
             return
-        fetch = self._runtime.loop.create_task(self._fetch_first())
-        try:
+        async with Subtasks() as subtasks:
+            fetch = subtasks.start(self._fetch_first())
             await asyncio.wait({fetch}, timeout=RESUME_S)
             if (
                 not fetch.done()
@@ -142,13 +145,14 @@ class Credentials:
                 self._again_s = AGAIN_S
             elif await fetch:
                 await self._runtime.transport.renew()
-        finally:
-            await end_jobs((fetch,))
         await self._begin_taking_part()
 
     def start(self) -> None:
         """Refresh regularly from now on."""
-        self._job = asyncio.get_running_loop().create_task(self._run())
+        self._started = True
+        self._scope.spawn("refreshing", self._run())
+        # A login that has begun is finished: cancelling a connect could leave its connection open.
+        self._scope.defer(self._logging_in.acquire)
 
     def refresh_soon(self) -> None:
         """Ask the voters now."""
@@ -168,7 +172,7 @@ class Credentials:
             return
         # Random, because the server may have refused many nodes at once.
         pause_s = self._refused_s * random.uniform(0.5, 1.0)
-        self._runtime.loop.call_later(pause_s, self.renew_login_soon)
+        self._scope.call_later(pause_s, self.renew_login_soon)
         self._refused_s = min(max(2 * self._refused_s, REFUSED_S_MIN), REFUSED_S_MAX)
 
     async def _fetch_first(self) -> bool:
@@ -350,9 +354,8 @@ class Credentials:
     async def _run(self) -> None:
         wake = self._policy_sync.refresh_needed
         while True:
-            with contextlib.suppress(TimeoutError):
-                pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
-                await asyncio.wait_for(wake.wait(), pause_s if self._runtime.grants else GRANTLESS_S)
+            pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
+            await wait_for_event(wake, pause_s if self._runtime.grants else GRANTLESS_S)
             wake.clear()
             renew_login = self._renew_login
             self._renew_login = False
@@ -376,7 +379,7 @@ class Credentials:
             runtime.problems.clear("keys")
             if self._misses_copies():
                 self._again_s = again_s
-        except MeshfoldError as error:
+        except (MeshfoldError, OSError) as error:
             if isinstance(error, TRANSIENT):
                 self._again_s = again_s
             if isinstance(error, GrantRevoked):
@@ -418,7 +421,7 @@ class Credentials:
     def _on_policy(self, record: PolicyRecord) -> None:
         """Drop our grants that a newer policy revokes. Refresh if it has other voters or another grace period."""
         runtime = self._runtime
-        if self._job is not None and self._terms != (record.voters, record.grace_ms):
+        if self._started and self._terms != (record.voters, record.grace_ms):
             self.refresh_soon()
         revoked = [
             grant_hash
@@ -442,9 +445,3 @@ class Credentials:
         """Answer `shredded`: whether an epoch is erased here."""
         self._runtime.require_voter(sender)
         return Erased(await self._policy_sync.has_shredded(request.name))
-
-    async def close(self) -> None:
-        """Stop refreshing. A login is finished first: cancelling a connect could leave its connection open."""
-        if self._job is not None:
-            async with self._logging_in:
-                await end_jobs((self._job,))

@@ -10,7 +10,8 @@ from typing import Final, TypeVar
 from msgspec import structs
 
 from meshfold.core import Address
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import HEARTBEAT_S
@@ -48,6 +49,7 @@ class Discovery:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         requester: Requester,
         voter_client: VoterClient,
         bridges: Bridges,
@@ -56,6 +58,7 @@ class Discovery:
         receiver: HeartbeatReceiver,
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._requester = requester
         self._voter_client = voter_client
         self._bridges = bridges
@@ -64,27 +67,25 @@ class Discovery:
         self._receiver = receiver
         self._saved = SavedContacts(runtime)
         self._introductions = Introductions(runtime, bridges, contacts, self._saved, self._ask_for_contacts)
-        self.member_list = MemberSubscriber(runtime, partial(self._ask_any, ALIVE))
+        self.member_list = MemberSubscriber(runtime, scope, partial(self._ask_any, ALIVE))
         # A former voter no longer receives all heartbeats, and has to be introduced.
         runtime.known_voters.on_change(self._introductions.ask_all_again)
         runtime.known_voters.on_change(self.seek)
         self._waiting: list[asyncio.Future[None]] = []
         self._wake = asyncio.Event()
-        self._job: asyncio.Task[None] | None = None
+        self._started = False
 
     def start(self) -> None:
         """Look for contacts from now on. Idempotent."""
-        if self._job is None:
-            self._job = asyncio.get_running_loop().create_task(self._run())
+        if not self._started:
+            self._started = True
+            self._scope.defer(self._release_waiting)
+            self._scope.spawn("finding contacts", self._run())
 
-    async def close(self) -> None:
-        """Stop looking."""
-        await self.member_list.close()
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._job = None
-        for one in self._waiting:
-            one.set_result(None)
+    def _release_waiting(self) -> None:
+        for waiting in self._waiting:
+            if not waiting.done():
+                waiting.set_result(None)
 
     def seek(self) -> None:
         """Ask the voters soon, because this node uses or owns one more route. Call it in the node's event loop."""
@@ -97,7 +98,7 @@ class Discovery:
 
     async def announced(self, address: str) -> None:
         """Return when the voters were told that this node shares a route, or did not answer."""
-        if self._job is None:
+        if not self._started or self._scope.closing:
             return
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(done)
@@ -108,8 +109,7 @@ class Discovery:
     async def _run(self) -> None:
         pause_s = SEEK_S
         while True:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wake.wait(), pause_s)
+            if await wait_for_event(self._wake, pause_s):
                 pause_s = SEEK_S / 2
             self._wake.clear()
             waiting = self._waiting

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec import structs
 
 from meshfold.core import Address
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed, TransportEvent
@@ -65,6 +65,7 @@ class HeartbeatReceiver:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         bridges: Bridges,
         clock_check: ClockCheck,
         heartbeats: Heartbeats,
@@ -77,7 +78,7 @@ class HeartbeatReceiver:
         self._heartbeats = heartbeats
         self._subscriptions: dict[str, Subscribed] = {}
         self._subscribing = asyncio.Lock()
-        self._jobs = BackgroundTasks()
+        self._scope = scope
         #: by subject: at most three for each member of the directory
         self._followed: dict[str, _Followed] = {}
         self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
@@ -96,10 +97,6 @@ class HeartbeatReceiver:
             for subject in self._subscriptions.keys() - wanted:
                 await self._subscriptions.pop(subject).close()
 
-    async def close(self) -> None:
-        """Change no more subscriptions."""
-        await self._jobs.close()
-
     def _on_transport_event(self, event: TransportEvent) -> None:
         # A node logs in again when it becomes a voter, or stops being one.
         if event.kind == "connected":
@@ -107,7 +104,7 @@ class HeartbeatReceiver:
 
     def _follow_role(self) -> None:
         if self._subscriptions and self._subscriptions.keys() != self._subjects():
-            self._jobs.start(self.start())
+            self._scope.isolate("subscribing to heartbeats", self.start())
 
     def _subjects(self) -> set[str]:
         """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""

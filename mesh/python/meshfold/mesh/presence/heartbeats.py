@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import TransportEvent
@@ -25,7 +25,7 @@ from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, StreamWriter
 from meshfold.mesh.protocol.contacts import HEARTBEAT, Follow, Followed
-from meshfold.mesh.protocol.records import Heartbeat, encode
+from meshfold.mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.sealed_messages import introduce
 from meshfold.security import Identity
@@ -48,22 +48,24 @@ class Heartbeats:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         responder: Responder,
         bridges: Bridges,
         contacts: Contacts,
         groups: Callable[[], list[dict[str, Any]]],
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._bridges = bridges
         self._contacts = contacts
         self._groups = groups
         self._counter = 0
         #: how many ms late the event loop was at the last heartbeats
         self.delays_ms: deque[int] = deque([0], DELAYS_MAX)
-        #: whether the node ends because its app failed. It then reports no clean stop, so that the voters miss it
-        self.failed = False
+        #: why the node ends, if it has failed. It then reports no clean stop, so that the voters miss it
+        self.failure = ""
         self._last: Heartbeat | None = None
-        self._job: asyncio.Task[None] | None = None
+        self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], StreamWriter] = {}
         self._early = Allowance(EARLY_MAX, EARLY_PER_S)
@@ -75,11 +77,13 @@ class Heartbeats:
     @property
     def running(self) -> bool:
         """Whether heartbeats are sent."""
-        return self._job is not None
+        return self._beating is not None and not self._beating.done()
 
     def start(self) -> None:
-        """Send a heartbeat every `HEARTBEAT_S` from now on."""
-        self._job = asyncio.get_running_loop().create_task(self._run())
+        """Send a heartbeat every `HEARTBEAT_S` from now on, and a last one when the scope closes."""
+        self._scope.defer(self._send_failure)
+        self._scope.defer(self._send_last)
+        self._beating = self._scope.spawn("sending", self._run())
 
     async def _run(self) -> None:
         while True:
@@ -92,7 +96,7 @@ class Heartbeats:
 
     def _try_beat(self) -> None:
         self._soon = None
-        if self._job is not None and not self._job.done():
+        if self.running:
             with contextlib.suppress(TransportClosed, KeyMissing):
                 self._beat(closing=False)
 
@@ -105,7 +109,7 @@ class Heartbeats:
         if self._soon is None:
             with contextlib.suppress(FrameRejected):
                 self._early.spend(b"", 1, self._runtime.clock.mono_ns())
-                self._soon = self._runtime.loop.call_soon(self._try_beat)
+                self._soon = self._scope.call_soon(self._try_beat)
 
     def resync(self, subject: str) -> None:
         """Send the next heartbeat on a subject whole, because a recipient cannot follow. Does nothing if that happened too often."""
@@ -181,11 +185,26 @@ class Heartbeats:
         heard = {sender.tag.hex(): request.incarnation}
         return Followed(structs.replace(part, heard=heard), runtime.graph.incarnation)
 
-    async def close(self) -> None:
-        """Send a last heartbeat with the final counters, if the transport still works."""
-        if self._job is None:
-            return
-        await end_jobs((self._job,))
+    def _send_last(self) -> None:
+        """Send the final counters, if the transport still works."""
         if self._runtime.transport.connected:
             with contextlib.suppress(TransportClosed, KeyMissing):
-                await self.beat(closing=not self.failed)
+                self._beat(closing=not self.failure)
+
+    def _send_failure(self) -> None:
+        """Tell the voters, and nobody else, why this node ends. It has no routes, because they may be the cause."""
+        runtime = self._runtime
+        if not self.failure or not runtime.transport.connected:
+            return
+        heartbeat = Heartbeat(
+            name=runtime.identity.name,
+            grants=[],
+            pid=os.getpid(),
+            counter=self._counter + 1,
+            heard={},
+            routes=[],
+            reads=[],
+            failure=self.failure[:FAILURE_CHARS_MAX].encode(errors="replace").decode(),
+        )
+        with contextlib.suppress(TransportClosed, KeyMissing):
+            self._send(heartbeat, (runtime.subjects.node("h", runtime.identity.tag),))

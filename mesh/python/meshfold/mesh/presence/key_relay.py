@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from functools import partial
 from typing import Final
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import POLICY_LATE_MS, PolicySync
@@ -54,29 +55,30 @@ class KeyRelay:
         self._policy_sync = policy_sync
         self._contacts = contacts
         self._relayed = Allowance(RELAYED_MAX, RELAYED_PER_S)
-        self._jobs: list[asyncio.Task[None]] = []
         responder.serve(RELAY_KEYS, self.answer)
 
-    def start(self) -> None:
+    def start(self, scope: Scope) -> None:
         """Ask from now on, whenever keys or the policy are missing and a voter is not heard."""
-        self._jobs.append(self._runtime.loop.create_task(self._run()))
+        scope.when(
+            "asking contacts for keys", self._policy_sync.keys_wanted, partial(self._ask_contacts, scope)
+        )
 
     def _policy_is_late(self) -> bool:
         age_ms = self._runtime.policy.age_ms(self._runtime.clock.mono_ms())
         return age_ms is None or age_ms > POLICY_LATE_MS
 
-    async def _run(self) -> None:
+    async def _ask_contacts(self, scope: Scope) -> None:
         runtime = self._runtime
-        wanted = self._policy_sync.keys_wanted
-        while True:
-            await wanted.wait()
-            wanted.clear()
-            voters = [one.tag for one in runtime.voters if not runtime.is_ours(one)]
-            heard = list(filter(runtime.directory.alive, voters))
-            if heard != voters or self._policy_is_late():
-                tags = [*self._contacts.tags(), *heard]
-                await asyncio.gather(*map(self._ask, random.sample(tags, min(len(tags), ASKED_MAX))))
-                await asyncio.sleep(PAUSE_S)
+        voters = [voter.tag for voter in runtime.voters if not runtime.is_ours(voter)]
+        heard = list(filter(runtime.directory.alive, voters))
+        if heard != voters or self._policy_is_late():
+            tags = [*self._contacts.tags(), *heard]
+            asked = random.sample(tags, min(len(tags), ASKED_MAX))
+            if asked:
+                await asyncio.wait(
+                    [scope.isolate("taking keys from a contact", self._ask(tag)) for tag in asked]
+                )
+            await asyncio.sleep(PAUSE_S)
 
     async def _ask(self, tag: bytes) -> None:
         runtime = self._runtime
@@ -105,7 +107,3 @@ class KeyRelay:
         if self._policy_is_late():
             raise NoQuorum(f"{self._runtime.name} does not hear the voters either", group=GROUP)
         return await self._voter_client.ask_once(KEYS_OF, KeysOf(sender.raw, request.wrap))
-
-    async def close(self) -> None:
-        """Stop asking."""
-        await end_jobs(self._jobs)

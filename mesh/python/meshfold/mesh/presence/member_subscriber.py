@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError, TransportTimeout
 from meshfold.mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX
 from meshfold.mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
@@ -39,7 +39,7 @@ class MemberSubscriber:
     """
 
     def __init__(
-        self, runtime: Runtime, ask: Callable[[ListPosition, float], Awaitable[MemberChanges]]
+        self, runtime: Runtime, scope: Scope, ask: Callable[[ListPosition, float], Awaitable[MemberChanges]]
     ) -> None:
         self._runtime = runtime
         self._ask = ask
@@ -49,13 +49,14 @@ class MemberSubscriber:
         #: the list whose next change is awaited
         self._awaited = ""
         self._until_s = 0.0
-        self._jobs = BackgroundTasks()
+        self._scope = scope
+        self._following: asyncio.Task[object] | None = None
 
     def subscribe(self) -> None:
         """Have changes sent for the next `SUBSCRIBED_S`. Meanwhile `everyone` sends no query, and may be a second behind."""
         self._until_s = self._runtime.loop.time() + SUBSCRIBED_S
-        if not len(self._jobs):
-            self._jobs.start(self._follow())
+        if self._following is None or self._following.done():
+            self._following = self._scope.spawn("following the member list", self._follow())
 
     async def _follow(self) -> None:
         while self._runtime.loop.time() < self._until_s:
@@ -101,7 +102,3 @@ class MemberSubscriber:
         admit = self._runtime.directory.admit
         living = [admit(one.identity) for one in entries if one.state == "alive"]
         return Everyone(living, sorted(one.name for one in entries if one.state == "silent"))
-
-    async def close(self) -> None:
-        """End the subscription."""
-        await self._jobs.close()

@@ -5,11 +5,10 @@ While the node runs on its grace period, that is one of its problems, so `meshfo
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import Final
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.member.policy_sync import POLICY_LATE_MS
 from meshfold.mesh.member.runtime import Runtime
@@ -33,22 +32,14 @@ class VoterWatch:
         self._disconnected_s = -AWAY_S
         #: since when they are away; None if they are heard
         self._away_s: float | None = None
-        self._job: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
+    def start(self, scope: Scope) -> None:
         """Check every `CHECK_S` from now on."""
-        self._job = asyncio.get_running_loop().create_task(self._run())
+        scope.every("watching the voters", CHECK_S, self._watch)
 
-    async def close(self) -> None:
-        """Stop checking."""
-        if self._job is not None:
-            await end_jobs((self._job,))
-
-    async def _run(self) -> None:
-        while True:
-            self._check(self._runtime.loop.time())
-            self._report_grace()
-            await asyncio.sleep(CHECK_S)
+    def _watch(self) -> None:
+        self._check(self._runtime.loop.time())
+        self._report_grace()
 
     def _report_grace(self) -> None:
         runtime = self._runtime

@@ -37,6 +37,8 @@ TIME_NS_MIN: Final = -(2**63)
 TIME_NS_MAX: Final = 2**63 - 1
 #: The largest control message. With header and seal it must fit the broker's message limit.
 CONTROL_BYTES_MAX: Final = 900 * 1024
+#: The longest text of a failure in a heartbeat.
+FAILURE_CHARS_MAX: Final = 500
 #: The largest value in a control message, which has it as text.
 VALUE_BYTES_MAX: Final = 512 * 1024
 #: Characters of a reason for a drop, and of the name of a schema, in a heartbeat.
@@ -102,6 +104,8 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     gone: Page[RouteName] = []
     #: True if the heartbeat is complete only with the next message
     more: bool = False
+    #: why the node ends, in the last heartbeat of one that has failed; only the voters get it
+    failure: Annotated[str, msgspec.Meta(max_length=FAILURE_CHARS_MAX)] = ""
 
 
 class Difference(NamedTuple):

@@ -12,7 +12,8 @@ import asyncio
 import logging
 from typing import Final, NamedTuple
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.member.runtime import Runtime
@@ -61,7 +62,6 @@ class ClockCheck:
         self._suspected = asyncio.Event()
         #: suspects whose clocks do differ from ours, by tag
         self._differing: dict[bytes, _Differing] = {}
-        self._job: asyncio.Task[None] | None = None
         responder.serve(CLOCK, self.answer)
 
     @property
@@ -96,15 +96,9 @@ class ClockCheck:
         """Whether a suspect answered in the last comparison."""
         return tag in self._differing
 
-    def start(self) -> None:
+    def start(self, scope: Scope) -> None:
         """Compare regularly from now on, and log when the clock turns out wrong, and right again."""
-        self._job = asyncio.get_running_loop().create_task(self._run())
-
-    async def close(self) -> None:
-        """Stop comparing."""
-        if self._job is not None:
-            await end_jobs((self._job,))
-            self._job = None
+        scope.spawn("comparing clocks", self._run())
 
     async def _run(self) -> None:
         soon_s = COMPARE_SOON_S
@@ -120,10 +114,9 @@ class ClockCheck:
             self._suspected.clear()
             pause_s = COMPARE_WRONG_S if self._warned or self._differing else COMPARE_S
             await asyncio.sleep(min(soon_s, pause_s))
-            try:
-                await asyncio.wait_for(self._suspected.wait(), pause_s - soon_s)
+            if await wait_for_event(self._suspected, pause_s - soon_s):
                 soon_s = min(2 * soon_s, COMPARE_S)
-            except TimeoutError:
+            else:
                 soon_s = COMPARE_SOON_S
 
     async def compare(self) -> None:
@@ -159,6 +152,8 @@ class ClockCheck:
             if reading.ahead_ms is None:
                 return None
             theirs_ms -= reading.ahead_ms
+        if abs(theirs_ms) >= 2**63:
+            return None
         # The monotonic clock measures the duration, because our wall clock may be set meanwhile.
         ended_ms = begun_ms + self._clock.mono_ms() - begun_mono_ms
         return ahead_ms(begun_ms, theirs_ms, ended_ms)

@@ -8,6 +8,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from meshfold.core import Event, Graph, Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
 
 if TYPE_CHECKING:
@@ -29,10 +30,10 @@ class _Waiting(NamedTuple):
 class DeviceReplies:
     """Observes the binding of one request route. Requests are published one at a time, between `expect` and `outcome`."""
 
-    def __init__(self, graph: Graph, route: Route[Any], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, graph: Graph, route: Route[Any], scope: Scope) -> None:
         self._graph = graph
         self._route = route
-        self._loop = loop
+        self._scope = scope
         self._shadow: Shadow[Any, Any] | None = None
         self._observers = contextlib.ExitStack()
         #: what the device published since `expect`
@@ -58,12 +59,12 @@ class DeviceReplies:
                 for r in (shadow.binding.ack, shadow.binding.reported):
                     if r is not None:
                         self._observers.enter_context(self._graph.observe(r, self._note, replay_latest=False))
-                self._timer = self._loop.call_later(IDLE_S, self._close_if_idle)
+                self._timer = self._scope.call_later(IDLE_S, self._close_if_idle)
 
     def _close_if_idle(self) -> None:
         if self._used or self._waiting or self.queued:
             self._used = False
-            self._timer = self._loop.call_later(IDLE_S, self._close_if_idle)
+            self._timer = self._scope.call_later(IDLE_S, self._close_if_idle)
         else:
             self.close()
 
@@ -72,9 +73,9 @@ class DeviceReplies:
         self._recent.append(event)
         for parent in event.parents if self._waiting else ():
             waiting = self._waiting.get(parent)
-            if waiting is not None and not self._loop.is_closed():
+            if waiting is not None:
                 waiting.events.append(event)
-                self._loop.call_soon_threadsafe(waiting.came.set)
+                self._scope.call_soon_threadsafe(waiting.came.set)
 
     def outcome(self, write: str) -> WriteOutcome | None:
         """The answer to the request that was just published. None if the device has not replied yet: call `wait` then."""

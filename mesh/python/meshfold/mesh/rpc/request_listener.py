@@ -7,7 +7,6 @@ sender may not.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -15,7 +14,7 @@ from typing import Generic, TypeVar
 
 from msgspec import structs
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     FrameRejected,
     GrantDenied,
@@ -53,6 +52,7 @@ class RequestListener(Generic[Request]):
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         kind: FrameKind,
         record: type[Request],
         work: Callable[[Identity, Request], Outcome | Awaitable[Answer]],
@@ -62,6 +62,7 @@ class RequestListener(Generic[Request]):
     ) -> None:
         """Open messages of `kind` as `record`, and answer each with what `work` returns.
 
+        :param scope: when it closes, no more requests are taken, and those that are worked on are cancelled
         :param jobs_max: requests that are worked on at once; further ones are refused, counted as `limit`
         :param jobs_each_max: the same for one sender, so that none can keep the others out
         """
@@ -73,12 +74,11 @@ class RequestListener(Generic[Request]):
         self._jobs_each_max = jobs_each_max
         #: requests that are worked on, by sender
         self._open: Counter[bytes] = Counter()
-        self._jobs = BackgroundTasks()
-        self._closed = False
+        self._scope = scope
 
     def take(self, message: Message) -> None:
         """Open a message and begin to work on it."""
-        if self._closed:
+        if self._scope.closing:
             return
         try:
             # Checked before the signature, which costs more. A false sender is detected by that.
@@ -169,7 +169,7 @@ class RequestListener(Generic[Request]):
 
         :raises FrameRejected: with reason `limit` if not
         """
-        if len(self._jobs) >= self._jobs_max:
+        if self._open.total() >= self._jobs_max:
             raise FrameRejected("limit", f"more than {self._jobs_max} at once")
         if self._open[sender] >= self._jobs_each_max:
             raise FrameRejected("limit", f"more than {self._jobs_each_max} of one node at once")
@@ -208,7 +208,7 @@ class RequestListener(Generic[Request]):
             self._reply(answer, reply, seal)
 
         self._open[sender.tag] += 1
-        self._jobs.start(finish())
+        self._scope.isolate("answering a request", finish())
 
     def _answer(self, outcome: WriteOutcome | Answer) -> Answer:
         return outcome if isinstance(outcome, Answer) else Answer(embed(outcome))
@@ -252,13 +252,6 @@ class RequestListener(Generic[Request]):
             self._runtime.refusals.reject("address", "a reply subject")
         except TransportClosed:
             _log.debug("an answer was not sent, because the node is closing")
-
-    async def close(self) -> None:
-        """Take no more requests, and cancel those that are worked on."""
-        self._closed = True
-        # Each task begins first, so that its work is cancelled with it.
-        await asyncio.sleep(0)
-        await self._jobs.close()
 
 
 def _header(data: bytes) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple, Protocol, overload
 
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Subscribed
@@ -47,11 +48,12 @@ class _Served(NamedTuple):
 class Responder:
     """Dispatches queries to their handlers."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, scope: Scope) -> None:
         self._runtime = runtime
         self._served: dict[str, _Served] = {}
         self._listener = RequestListener(
             runtime,
+            scope,
             FrameKind.QUERY,
             Query,
             self._work,
@@ -122,7 +124,3 @@ class Responder:
         if served.call.about_routes or query.command in ABOUT_ROUTES:
             return Answer(embed(answer), grants=[grant.raw for grant in self._runtime.grants.values()])
         return Answer(embed(answer))
-
-    async def close(self) -> None:
-        """Cancel the queries that are worked on."""
-        await self._listener.close()

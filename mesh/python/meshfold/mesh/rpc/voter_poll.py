@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import Subtasks
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
 from meshfold.mesh.protocol.call import AnswerT
 from meshfold.mesh.protocol.subjects import GROUP
@@ -54,6 +54,7 @@ class VoterPoll(Generic[AnswerT]):
         #: the voters of this round, and those of them that are still to be asked
         self._voters: list[Identity] = []
         self._due: list[Identity] = []
+        self._requests = Subtasks()
         self._pending: dict[asyncio.Task[AnswerT], Identity] = {}
         #: tags of the voters that have had their turn
         self._tried: set[bytes] = set()
@@ -73,7 +74,7 @@ class VoterPoll(Generic[AnswerT]):
         :raises MeshfoldError: the error that a voter answered with, unless it is `TRANSIENT`
         """
         self._begin_round(voters)
-        try:
+        async with self._requests:
             while True:
                 if self._due:
                     answered = await self._ask_next()
@@ -86,8 +87,6 @@ class VoterPoll(Generic[AnswerT]):
                     raise self._refusal
                 if answered is not None:
                     return answered
-        finally:
-            await end_jobs(self._pending)
 
     def _begin_round(self, voters: list[Identity]) -> None:
         self._voters = voters
@@ -95,7 +94,7 @@ class VoterPoll(Generic[AnswerT]):
 
     async def _ask_next(self) -> tuple[Identity, AnswerT] | None:
         voter = self._due.pop(0)
-        self._pending[self._loop.create_task(self._send(voter, self._timeout_s))] = voter
+        self._pending[self._requests.start(self._send(voter, self._timeout_s))] = voter
         return await self._collect(SILENT_S)
 
     async def _pause(self, again: Callable[[], list[Identity]]) -> tuple[Identity, AnswerT] | None:

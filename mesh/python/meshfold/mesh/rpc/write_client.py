@@ -12,7 +12,7 @@ from msgspec import structs
 
 from meshfold.consensus import Token
 from meshfold.core import Address, Event, Route
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, WiringError
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
@@ -74,6 +74,7 @@ class WriteClient:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         requester: Requester,
         write_servers: Mapping[str, WriteServer],
         seek_owner: Callable[[Address], None],
@@ -84,7 +85,7 @@ class WriteClient:
         self._seek_owner = seek_owner
         #: the requests that wait for an owner, in their order, by address and name of the owner
         self._waiting: dict[tuple[str, str | None], list[asyncio.Future[list[Identity]]]] = {}
-        self._searches = BackgroundTasks()
+        self._scope = scope
 
     async def request(
         self,
@@ -147,7 +148,7 @@ class WriteClient:
     async def _wait_for_owners(self, r: Route[Any], node: str | None, end: float) -> list[Identity]:
         """Return the owners, after all earlier requests for the route have got them."""
         if (r.address, node) not in self._waiting:
-            self._searches.start(self._search(r, node))
+            self._scope.spawn(f"looking for the owner of {r.text}", self._search(r, node))
         found: asyncio.Future[list[Identity]] = self._runtime.loop.create_future()
         self._waiting.setdefault((r.address, node), []).append(found)
         try:
@@ -180,10 +181,6 @@ class WriteClient:
             if (owner := directory.lookup(tag)) is not None and node in (None, owner.name)
             if book.probe(tag, Action.OWN, r.addr).allowed
         ]
-
-    async def close(self) -> None:
-        """Stop looking for owners."""
-        await self._searches.close()
 
 
 def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:

@@ -16,11 +16,13 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Generator
+from functools import partial
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 from meshfold.consensus import Fence, Token
 from meshfold.core import Event, Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     Fenced,
     MeshfoldError,
@@ -28,7 +30,7 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action, FrameKind
-from meshfold.core.ports import Message, Subscribed
+from meshfold.core.ports import Message
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Write
 from meshfold.mesh.protocol.writes import WriteOutcome
@@ -62,7 +64,7 @@ class _Leader(NamedTuple):
 class WriteServer:
     """Accepts the write requests of one route. Created by sharing a route with the variant `request`."""
 
-    def __init__(self, runtime: Runtime, route: Route[Any], fence: Fence | None) -> None:
+    def __init__(self, runtime: Runtime, scope: Scope, route: Route[Any], fence: Fence | None) -> None:
         self._runtime = runtime
         self._graph = runtime.graph
         self._route = route
@@ -73,16 +75,7 @@ class WriteServer:
         self._refused: Counter[str] = Counter()
         self._publishing = asyncio.Lock()
         self._quick = 0
-        self._device = DeviceReplies(runtime.graph, route, runtime.loop)
-        self._listener = RequestListener(
-            runtime,
-            FrameKind.WRITE,
-            Write,
-            self.take,
-            jobs_max=WRITES_MAX,
-            jobs_each_max=WRITES_EACH_MAX,
-        )
-        self._subscription: Subscribed | None = None
+        self._device = DeviceReplies(runtime.graph, route, scope)
         self.closed = False
 
     @property
@@ -90,18 +83,28 @@ class WriteServer:
         """`taken`, and `refused` by error code."""
         return {"taken": self._taken, "refused": dict(self._refused)}
 
-    async def start(self) -> None:
-        """Subscribe. The broker has confirmed the subscription on return.
+    async def start(self, scope: Scope) -> None:
+        """Take the requests of other nodes until the scope closes. The broker has confirmed the subscription on return.
 
         :raises GrantDenied: if the broker's permissions do not allow it
         """
         subject = self._runtime.subjects.route_any_site("w", self._route.addr)
-        self._subscription = await self._runtime.transport.subscribe(subject, self._on_message)
+        listener = RequestListener(
+            self._runtime,
+            scope.child("write requests"),
+            FrameKind.WRITE,
+            Write,
+            self.take,
+            jobs_max=WRITES_MAX,
+            jobs_each_max=WRITES_EACH_MAX,
+        )
+        subscription = await self._runtime.transport.subscribe(subject, partial(self._on_message, listener))
+        scope.defer(subscription.close)
 
-    def _on_message(self, message: Message) -> None:
+    def _on_message(self, listener: RequestListener[Write], message: Message) -> None:
         # A request is bound to its subject, but the broker chooses the subscription that gets it.
         if message.subject.split(".", 4)[-1] == self._route.address:
-            self._listener.take_if_ours(message)
+            listener.take_if_ours(message)
         else:
             self._runtime.refusals.reject("route", message.subject)
 
@@ -217,12 +220,7 @@ class WriteServer:
         with self._fence.hold(Token.parse(text)):
             yield
 
-    async def close(self) -> None:
-        """Accept no more requests. Idempotent."""
+    def close(self) -> None:
+        """Accept no more requests of this node, and stop observing the device."""
         self.closed = True
-        if self._subscription is not None:
-            subscription = self._subscription
-            self._subscription = None
-            await subscription.close()
-        await self._listener.close()
         self._device.close()

@@ -9,7 +9,8 @@ from itertools import groupby
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.errors import FrameRejected
+from meshfold.core.concurrency.tasks import all_of
+from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
@@ -118,8 +119,11 @@ class Exporter:
                 )
                 for one in self._newest(range(first + 1, last + 1))
             )
-            failed = any(await asyncio.gather(*calls, return_exceptions=True))
-            attempts = (attempts + 1) % ACKNOWLEDGE_ATTEMPTS if failed else 0
+            try:
+                await all_of(calls)
+                attempts = 0
+            except MeshfoldError:
+                attempts = (attempts + 1) % ACKNOWLEDGE_ATTEMPTS
             if not attempts:
                 lane.done = max(lane.done, last)
 

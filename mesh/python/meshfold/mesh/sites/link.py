@@ -14,7 +14,8 @@ from typing import Any, Final, Literal
 import msgspec
 
 from meshfold.core import Address, Route, Schema
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
@@ -100,16 +101,13 @@ async def run_link(
             f"the link to {site} was made with other keys", fix=f"run it as {folder.node}", item=site
         )
     check_urls(url := relay or (f"nats://{listen}" if listen else settings.relay))
+    failures = asyncio.Queue[BaseException]()
     with folder.running(), open_journal(folder.journal) as journal:
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                link = _Link(node, folder, settings, journal, tasks)
-                try:
-                    await link.run(url, login, listen)
-                finally:
-                    await end_jobs(link.jobs)
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+        async with Scope(
+            f"link to {site}", parts.runtime.problems, on_failure=lambda _, error: failures.put_nowait(error)
+        ) as scope:
+            _Link(node, folder, settings, journal, scope).start(url, login, listen)
+            raise await failures.get()
 
 
 class _Link:
@@ -119,7 +117,7 @@ class _Link:
         folder: LinkFolder,
         settings: Settings,
         journal: Journal,
-        tasks: asyncio.TaskGroup,
+        scope: Scope,
     ) -> None:
         parts = self._parts = node.session.site_parts()
         runtime = self._runtime = parts.runtime
@@ -132,9 +130,7 @@ class _Link:
         self._settings = settings
         self._rules = settings.rules
         self._journal = journal
-        self._tasks = tasks
-        #: the tasks that run until they are cancelled; a task group would cancel them only once
-        self.jobs: list[asyncio.Task[None]] = []
+        self._scope = scope
         tunnel = Tunnel(
             runtime.keys,
             settings.ours,
@@ -228,17 +224,15 @@ class _Link:
             self._note(subject)
             self._wake.set()
 
-        async def repeat() -> None:
-            while True:
-                try:
-                    await work(working)
-                except MeshfoldError as error:
-                    self._note(subject, str(error))
-                await asyncio.sleep(pause_s)
+        async def run() -> None:
+            try:
+                await work(working)
+            except MeshfoldError as error:
+                self._note(subject, str(error))
 
-        self.jobs.append(self._tasks.create_task(repeat()))
+        self._scope.every(subject, pause_s, run)
 
-    async def run(self, url: str, login: Login | None, listen: str | None) -> None:
+    def start(self, url: str, login: Login | None, listen: str | None) -> None:
         if listen:
             self._keep(
                 "server", partial(serve, self._folder.path, listen, f"{self._ours.rpartition('.')[0]}.>")
@@ -247,10 +241,11 @@ class _Link:
         self._keep("store", self._check_store, self._rules.interval_s)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
+        self._scope.spawn("exchanging messages", self._exchange())
+
+    async def _exchange(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._rules.interval_s / 2):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, self._rules.interval_s / 2)
             self._wake.clear()
             self._step()
             await asyncio.sleep(STEP_S)
@@ -261,7 +256,9 @@ class _Link:
             self._endpoint.receive(self._inbox.popleft(), now)
         self._inbox_bytes = 0
         while self._endpoint.queries:
-            self._tasks.create_task(self._queries.take(self._endpoint.queries.popleft()))
+            self._scope.isolate(
+                "answering the other site", self._queries.take(self._endpoint.queries.popleft())
+            )
         transport = self._transport
         online = transport is not None and transport.connected and not transport.congested
         for message in self._endpoint.poll(now, online=online):
@@ -274,7 +271,7 @@ class _Link:
         transport = NatsTransport(url, name="link", login=login, inbox_prefix=f"{self._ours}.inbox")
         transport.on_event(self._on_relay_event)
         try:
-            await transport.connect()
+            await transport.connect(self._scope)
             await transport.subscribe(self._ours, self._on_message)
             self._transport = transport
             working()
@@ -367,7 +364,7 @@ class _Link:
         exporter = Exporter(self._parts, journal, lane, route, self._settings)
         self._keep(subject, exporter.fill)
         if not suffix and not is_mirror(name):
-            self.jobs.append(self._tasks.create_task(exporter.acknowledge()))
+            self._scope.spawn(f"acknowledging {route.text}", exporter.acknowledge())
 
     def _import(self) -> None:
         journal = self._journal

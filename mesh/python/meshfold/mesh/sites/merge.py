@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from meshfold._native import forget_producer
 from meshfold.core import Event, Graph, Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, EncodeError, QueueFull, WiringError, WouldBlock
 from meshfold.core.model.registry import Action, Taint
 from meshfold.mesh.live import Bridge
@@ -33,9 +34,11 @@ FULL_S: Final = 0.05
 class _SiteValues(LatestRead):
     """The latest events of one site. They are decoded in a graph of their own, so observers of the route do not get them."""
 
-    def __init__(self, parts: Parts, route: Route[Any], site: str | None, wake: Callable[[], None]) -> None:
+    def __init__(
+        self, parts: Parts, scope: Scope, route: Route[Any], site: str | None, wake: Callable[[], None]
+    ) -> None:
         source = parts.durable.log if site is None else SiteSource(parts, route, site)
-        super().__init__(parts.runtime, source, route, ReadOptions("latest", None, None, site))
+        super().__init__(parts.runtime, scope, source, route, ReadOptions("latest", None, None, site))
         self._wake = wake
         self._graph = Graph()
         self._decoder = self._graph.links.inlet(route)
@@ -94,7 +97,7 @@ class Merge(Bridge):
     """See `Node.merge`. It is ready when it has published the stored values of all sites, and fails while a site cannot be read."""
 
     def __init__(
-        self, parts: Parts, route: Route[Any], sites: Sequence[str | None], into: Route[Any]
+        self, parts: Parts, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]
     ) -> None:
         runtime = self._runtime = parts.runtime
         names = {site and site.partition("@")[0] for site in sites}
@@ -109,16 +112,19 @@ class Merge(Bridge):
         for name in names:
             for action in (Action.META_READ, Action.PAYLOAD_OPEN):
                 runtime.require(action, route if name is None else mirror_of(route.addr, name))
-        super().__init__(into, runtime.loop)
+        super().__init__(into, scope)
         self._input = route
         self._wake = asyncio.Event()
-        self._sites = [_SiteValues(parts, route, site, self._wake.set) for site in sites]
+        self._sites = [
+            _SiteValues(parts, self._scope.child(f"site {site}"), route, site, self._wake.set)
+            for site in sites
+        ]
         #: for each key the ids of the events that its value comes from, and of those that lost
         self._published: dict[str | None, tuple[list[str], list[str]]] = {}
         self._delivered = self._conflicts = 0
         for one in self._sites:
             one.start()
-        self._start(self._run)
+        self._scope.spawn_threadsafe("merging", self._run)
 
     @property
     def counters(self) -> dict[str, Any]:
@@ -179,9 +185,3 @@ class Merge(Bridge):
                 await asyncio.sleep(FULL_S)
                 continue
             return
-
-    async def _close(self) -> None:
-        await self._stop_jobs()
-        self._state = "closed"
-        for one in self._sites:
-            await one.close()

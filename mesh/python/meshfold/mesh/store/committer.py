@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.cut_observers import CutObservers
@@ -88,7 +88,7 @@ class _Cut(NamedTuple):
 class Committer:
     """The transactions of one node. Events that arrive during one fsync share the next."""
 
-    def __init__(self, runtime: Runtime, store: LocalStore) -> None:
+    def __init__(self, runtime: Runtime, scope: Scope, store: LocalStore) -> None:
         self._runtime = runtime
         self.store = store
         self.outputs: list[Output] = []
@@ -110,13 +110,14 @@ class Committer:
         self.may_read.set()
         #: why the last transaction failed
         self.error: MeshfoldError | None = None
-        self._job: asyncio.Task[None] | None = None
-        self._watching: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        scope.defer(store.close)
+        self._scope = scope.child("transactions")
+        self._scope.spawn_threadsafe("committing", self._run)
+        scope.defer(self._commit_waiting_cut)
 
     def wake(self) -> None:
         """Commit soon."""
-        self._job = self._job or self._runtime.loop.create_task(self._run())
         self._wake.set()
 
     def delivered(self, events: int) -> None:
@@ -153,8 +154,9 @@ class Committer:
         async with self._committing:
             if not self._restored and (saved := await self.store.note(STATE_KEY)) is not None:
                 self._dropped(self._states.load(saved), "install operators before reading their input")
+            if not self._restored:
+                self._scope.spawn("watching observers", self._watch())
             self._restored = True
-            self._watching = self._watching or self._runtime.loop.create_task(self._watch())
             self._states.dump()
 
     async def attach(self, network: str, note: Note, *, restore: bool) -> None:
@@ -181,7 +183,7 @@ class Committer:
             if not await self.commit():
                 if self._timer is not None:
                     self._timer.cancel()
-                self._timer = self._runtime.loop.call_later(RETRY_S, self._wake.set)
+                self._timer = self._scope.call_later(RETRY_S, self._wake.set)
             if self.error is not None:
                 await asyncio.sleep(RETRY_S)
 
@@ -210,12 +212,12 @@ class Committer:
                     # That cut lacks what has happened while it waited.
                     complete = await self._commit()
                 self.error = None
-                self._runtime.problems.clear(PROBLEM)
+                self._scope.clear(PROBLEM)
             except MeshfoldError as error:
                 complete = False
                 self.error = error
                 self.may_read.clear()
-                self._runtime.problems.report(PROBLEM, f"durable routes wait: {error}")
+                self._scope.report(PROBLEM, f"durable routes wait: {error}")
             if self._torn:
                 what = "a bridge was closed with unfinished events, so effectively_once has stopped: restart the node"
                 self._runtime.problems.report("durable cut", what)
@@ -300,18 +302,9 @@ class Committer:
 
     async def _commit_waiting_cut(self) -> None:
         """Give the observers of a waiting cut `CLOSE_S` to return, and write it if they do."""
+        if self._waiting_cut is None or self._torn:
+            return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
                 await poll_until(lambda: self.observers.have_finished() or self.observers.failure())
         await self.commit()
-
-    async def close(self) -> None:
-        """Stop, and close the file."""
-        if self._waiting_cut is not None and not self._torn:
-            await self._commit_waiting_cut()
-        # In this order, because the first can start the second.
-        if self._watching is not None:
-            await end_jobs((self._watching,))
-        if self._job is not None:
-            await end_jobs((self._job,))
-        await self.store.close()

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from meshfold.core import Route
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.member.runtime import Runtime
@@ -51,9 +53,15 @@ class HistoryRead(DurableRead):
     """A reader of all events. It is ready when it has delivered its first batch, or found that there is none."""
 
     def __init__(
-        self, runtime: Runtime, log: Source, committer: Committer, route: Route[Any], options: ReadOptions
+        self,
+        runtime: Runtime,
+        scope: Scope,
+        log: Source,
+        committer: Committer,
+        route: Route[Any],
+        options: ReadOptions,
     ) -> None:
-        super().__init__(runtime, log, route, options)
+        super().__init__(runtime, scope, log, route, options)
         self._committer = committer
         self._key = f"reader/{options.key_of(route.address)}/{options.name}"
         self._in_cut = options.contract == "effectively_once"
@@ -70,7 +78,6 @@ class HistoryRead(DurableRead):
         self._saved = b""
         self._was_saved = asyncio.Event()
         self._stalls = Stalls()
-        self._held_up = f"observers of {options.key_of(route.address)}"
 
     @property
     def busy(self) -> bool:
@@ -103,19 +110,17 @@ class HistoryRead(DurableRead):
         follower = self._follower = self._follower or await self._resume()
         await self._open(follower)
         self._check_expired(follower)
-        jobs = [self._loop.create_task(self._watch())]
-        try:
+        async with self._scope.child("position") as scope:
+            scope.when("watching observers", self._downstream.delivered, self._follow_downstream)
             if self.options.name is not None:
-                jobs.append(self._loop.create_task(self._acknowledge()))
+                scope.spawn("acknowledging", self._acknowledge())
                 if not self._in_cut:
                     await self._mark_running()
-                    jobs.append(self._loop.create_task(self._save_regularly()))
+                    scope.spawn("saving", self._save_regularly())
             await self._seek(follower)
             if self.options.name is not None and not self._in_cut and self._unsaved is None:
                 self._propose()
             await self._follow(follower)
-        finally:
-            await end_jobs(jobs)
 
     async def _mark_running(self) -> None:
         """Note on the disk that events behind the saved position are going to be delivered."""
@@ -248,19 +253,16 @@ class HistoryRead(DurableRead):
                 if self._delivered > delivered and not self._ahead:
                     self._propose()
 
-    async def _watch(self) -> None:
-        """After each delivery, follow the observers and streams until they are through with it."""
-        while True:
-            await self._downstream.delivered.wait()
-            self._downstream.delivered.clear()
-            await poll_until(self._look_downstream)
+    async def _follow_downstream(self) -> None:
+        """Follow the observers and streams until they are through with a delivery."""
+        await poll_until(self._look_downstream)
 
     def _look_downstream(self) -> bool:
         """Report what holds this reader up, and ask for a cut when one is possible. Return whether nothing holds it up."""
         named = self.options.name is not None
         failure = self._downstream.failure()
         if named and failure is not None:
-            self._runtime.problems.report(self._held_up, self._failure_text(failure))
+            self._scope.report("observers", self._failure_text(failure))
             return True
         unfinished = self._downstream.unfinished() if named else []
         if self._in_cut and not unfinished and not self._committer.may_read.is_set():
@@ -268,10 +270,10 @@ class HistoryRead(DurableRead):
         holding = [*self._downstream.full(), *unfinished]
         stalled = self._stalls.look(holding, self._runtime.clock.mono_ms())
         if stalled is None:
-            self._runtime.problems.clear(self._held_up)
+            self._scope.clear("observers")
         else:
             what = f"the reader of {self.route.text} waits, because {stalled}"
-            self._runtime.problems.report(self._held_up, what)
+            self._scope.report("observers", what)
         return not holding
 
     def _failure_text(self, failure: str) -> str:
@@ -288,14 +290,11 @@ class HistoryRead(DurableRead):
         )
 
     async def _save(self, notes: dict[str, bytes]) -> bool:
-        try:
-            await self._committer.store.write((), notes)
-        except MeshfoldError as error:
-            self._runtime.problems.report(
-                self._key, f"the position in {self.route.text} is not saved: {error}"
-            )
+        write = partial(self._committer.store.write, (), notes)
+        if await self._scope.attempt(
+            "saving", write, problem=f"the position in {self.route.text} is not saved"
+        ):
             return False
-        self._runtime.problems.clear(self._key)
         self.committed(notes)
         return True
 
@@ -304,27 +303,28 @@ class HistoryRead(DurableRead):
         told: dict[bytes, tuple[bytes, int]] = {}
         attempts = 0
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ACKNOWLEDGE_S if attempts else None):
-                    await self._was_saved.wait()
-                    attempts = ACKNOWLEDGE_ATTEMPTS
+            if await wait_for_event(self._was_saved, ACKNOWLEDGE_S if attempts else None):
+                attempts = ACKNOWLEDGE_ATTEMPTS
             self._was_saved.clear()
             sources = list(Position.decode(self._saved).sources.items())[-ACKNOWLEDGED_MAX:]
             marks = {
                 source[8:16]: (source[16:], seen.ranges[0][1]) for source, seen in sources if seen.ranges
             }
             due = [tag for tag, mark in marks.items() if told.get(tag) != mark]
-            calls = (self._log.acknowledge(self.route, tag, *marks[tag], "stored") for tag in due)
-            errors = dict(zip(due, await asyncio.gather(*calls, return_exceptions=True), strict=True))
-            told = {tag: mark for tag, mark in marks.items() if errors.get(tag) is None}
+            answered = dict(zip(due, await all_of(self._tell(tag, *marks[tag]) for tag in due), strict=True))
+            told = {tag: mark for tag, mark in marks.items() if answered.get(tag, True)}
             attempts = attempts - 1 if len(told) < len(marks) else 0
             await asyncio.sleep(SAVE_S)
 
+    async def _tell(self, producer: bytes, incarnation: bytes, seq: int) -> bool:
+        try:
+            await self._log.acknowledge(self.route, producer, incarnation, seq, "stored")
+        except MeshfoldError:
+            return False
+        return True
+
     async def _close(self) -> None:
-        if self._state == "closed":
-            return
         await super()._close()
-        self._runtime.problems.clear(self._held_up)
         if self in self._committer.inputs:
             await self._committer.remove_input(self)
         elif self.options.name is not None and not self.busy and self._consumed() >= self._delivered:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from meshfold._native import forget_producer
 from meshfold.core import Event, Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.live.base import Bridge
@@ -32,8 +33,10 @@ REFUSED_S: Final = 2.0
 class DurableRead(Bridge):
     """Delivers batches to the graph as fast as its readers give credit. After a refusal it goes on once the cause has ended."""
 
-    def __init__(self, runtime: Runtime, log: Source, route: Route[Any], options: ReadOptions) -> None:
-        super().__init__(route, runtime.loop)
+    def __init__(
+        self, runtime: Runtime, scope: Scope, log: Source, route: Route[Any], options: ReadOptions
+    ) -> None:
+        super().__init__(route, scope)
         self._runtime = runtime
         self._log = log
         self.options = options
@@ -51,11 +54,11 @@ class DurableRead(Bridge):
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
-        self._problem = f"reading {options.key_of(route.address)}"
 
     def start(self) -> None:
         """Begin to read."""
-        self._start(self._run)
+        self._scope.defer(self._close)
+        self._scope.spawn_threadsafe("reading", self._run)
 
     @abstractmethod
     async def _read(self) -> None:
@@ -67,7 +70,7 @@ class DurableRead(Bridge):
                 await self._read()
             except MeshfoldError as error:
                 self._fail(error)
-                self._runtime.problems.report(self._problem, f"{self.route.text} is not read: {error}")
+                self._scope.report("reading", f"{self.route.text} is not read: {error}")
                 if isinstance(error, SchemaMismatch | WiringError | TaintExceeded):
                     return
                 await asyncio.sleep(REFUSED_S)
@@ -75,7 +78,7 @@ class DurableRead(Bridge):
     def _working(self) -> None:
         if self._state != "ready":
             self._recover()
-            self._runtime.problems.clear(self._problem)
+            self._scope.clear("reading")
 
     async def _open(self, follower: Follower) -> None:
         """Get a consumer.
@@ -92,8 +95,7 @@ class DurableRead(Bridge):
             )
 
     def _on_credit(self) -> None:
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._credit.set)
+        self._scope.call_soon_threadsafe(self._credit.set)
 
     def _drop(self, batch: StoredBatch, reason: str, count: int) -> None:
         """Count events of a batch's incarnation as dropped. A negative count takes that back."""
@@ -190,9 +192,7 @@ class DurableRead(Bridge):
         }
 
     async def _close(self) -> None:
-        await self._stop_jobs()
-        self._state = "closed"
-        self._runtime.problems.clear(self._problem)
+        self._become_closed()
         try:
             if self._follower is not None:
                 await self._follower.close()

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, Final
 
 from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
@@ -31,8 +32,10 @@ class LatestRead(DurableRead):
     If it has missed events, it loads all values again, and delivers those that it does not have.
     """
 
-    def __init__(self, runtime: Runtime, log: Source, route: Route[Any], options: ReadOptions) -> None:
-        super().__init__(runtime, log, route, options)
+    def __init__(
+        self, runtime: Runtime, scope: Scope, log: Source, route: Route[Any], options: ReadOptions
+    ) -> None:
+        super().__init__(runtime, scope, log, route, options)
         #: the events whose effect the graph has
         self._applied = Position()
         self._token = 0

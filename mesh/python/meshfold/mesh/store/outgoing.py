@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from meshfold.core import EdgeCounters, Route
-from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import Fenced, MeshfoldError, QueueFull, TooLarge, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.base.reply import Reply
@@ -63,6 +63,7 @@ class DurableShare(Bridge):
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         log: DurableLog,
         committer: Committer,
         route: Route[Any],
@@ -70,14 +71,17 @@ class DurableShare(Bridge):
         flow: FlowPolicy,
         live: Bridge,
     ) -> None:
-        super().__init__(route, runtime.loop)
+        super().__init__(route, scope)
         self._runtime = runtime
         self._log = log
         self._committer = committer
         self._live = live
         self.options = options
         self.in_cut = options.contract == "effectively_once"
-        self.writer = RouteWriter(runtime, log, committer, route, options, route.address, in_cut=self.in_cut)
+        self._storing = self._scope.child("storing")
+        self.writer = RouteWriter(
+            runtime, self._storing, log, committer, route, options, route.address, in_cut=self.in_cut
+        )
         self.staged = self.writer.staged
         self.outbox = self.writer.outbox
         self._sender = self.writer.sender
@@ -100,39 +104,40 @@ class DurableShare(Bridge):
         self._timer: asyncio.TimerHandle | None = None
         self.outbox.on_change = self._answer_waiters
         self._final: EdgeCounters | None = None
-        self._closing = asyncio.Lock()
-        self._start(self._run)
+        self._scope.defer(live.close)
+        self._scope.defer(self.writer.save)
+        self._scope.defer(self._close_tap)
+        self._scope.defer(self._storing.close)
+        self._scope.defer(self._flush)
+        self._storing.spawn_threadsafe("starting", self._begin)
 
     def _on_ready(self) -> None:
-        # Called in the publisher's thread. A closed loop means that the node is closing.
+        # Called in the publisher's thread.
         if threading.get_ident() == self._loop_thread:
             self._committer.wake()
-        elif not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._committer.wake)
+        else:
+            self._scope.call_soon_threadsafe(self._committer.wake)
 
-    async def _run(self) -> None:
+    async def _begin(self) -> None:
         self._committer.outputs.append(self)
         self._loop_thread = threading.get_ident()
-        while error := await self.writer.attempt("outbox", self.outbox.open):
+        problem = f"outbox of {self.route.text}"
+        while error := await self._storing.attempt("outbox", self.outbox.open, problem=problem):
             self._fail(error)
             await asyncio.sleep(CONFIRM_S)
         self._committer.wake()
-        work = [self.writer.run(self._each_round)]
+        self.writer.start(self._each_round)
         if self.options.contract == "latest":
             snapshots = self._snapshots = Snapshots(
                 self._runtime, self._log, self.route, self.outbox, self._envelope, self.writer.add
             )
-            work.append(self._compact(snapshots))
-        self._start(self._show_first_state)
-        # Not a TaskGroup: it cancels its tasks only once, and waits for ever if that is lost.
-        await first_of(*work)
+            self._storing.spawn("writing snapshots", self._compact(snapshots))
+        await self.outbox.until(lambda: self._sender.started or self.writer.refusal)
+        self._show_state()
 
-    async def _show_first_state(self) -> None:
-        await self.outbox.until(
-            lambda: self._sender.started or self.writer.refusal or self._state == "closed"
-        )
-        if self._state != "closed":
-            self._show_state()
+    def _halt(self) -> None:
+        super()._halt()
+        self.outbox.notify()
 
     def _show_state(self) -> None:
         if refusal := self.writer.refusal:
@@ -142,13 +147,15 @@ class DurableShare(Bridge):
 
     async def _each_round(self) -> None:
         if self.outbox.receipts:
-            await self.writer.attempt("token", self._check_token)
+            await self._storing.attempt("token", self._check_token, problem=f"token of {self.route.text}")
         self._show_state()
 
     async def _compact(self, snapshots: Snapshots) -> None:
         await self.outbox.until(lambda: self._sender.started)
         while True:
-            failed = await self.writer.attempt("snapshot", snapshots.write_if_due)
+            failed = await self._storing.attempt(
+                "snapshot", snapshots.write_if_due, problem=f"snapshot of {self.route.text}"
+            )
             await asyncio.sleep(3 * IDLE_S if failed else CONFIRM_S)
 
     async def _check_token(self) -> None:
@@ -271,7 +278,7 @@ class DurableShare(Bridge):
         if deadline < (self._timer.when() if self._timer else math.inf):
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_at(deadline, self._time_out)
+            self._timer = self._scope.call_at(deadline, self._time_out)
 
     def _time_out(self) -> None:
         self._timer = None
@@ -310,6 +317,9 @@ class DurableShare(Bridge):
     def _error(self, sending: bool) -> MeshfoldError | None:
         if self._state == "closed":
             return WiringError(f"the bridge of {self.route.text} is closed", item=self.route.text)
+        if self._broken and sending:
+            what = f"the bridge of {self.route.text} has failed: {self._failure!r}"
+            return WiringError(what, fix="close it, and share the route again", item=self.route.text)
         return self._committer.error or (self.writer.refusal if sending else None)
 
     def _counted(self) -> EdgeCounters:
@@ -330,24 +340,20 @@ class DurableShare(Bridge):
             **self.writer.counters,
         }
 
-    async def _close(self) -> None:
-        async with self._closing:
-            if self._state == "closed":
-                return
-            for level in ("queued", "durable"):
-                with contextlib.suppress(MeshfoldError):
-                    await self._reached(level, CLOSE_S)
-            await self._stop_jobs()
-            last = self._tap.counters()
-            self._state = "closed"
-            lost = last.pending + sum(row.events for row in self.staged)
-            self._committer.remove_output(self, complete=not lost)
-            self._tap.close()
-            dropped = {**last.dropped, "closed": lost} if lost else last.dropped
-            self._final = EdgeCounters(last.offered, last.delivered + last.pending - lost, dropped)
-            if lost:
-                _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
-            await self.writer.close()
-            if self._timer is not None:
-                self._timer.cancel()
-            await self._live.close()
+    async def _flush(self) -> None:
+        for level in ("queued", "durable"):
+            with contextlib.suppress(MeshfoldError):
+                await self._reached(level, CLOSE_S)
+
+    def _close_tap(self) -> None:
+        last = self._tap.counters()
+        self._become_closed()
+        lost = last.pending + sum(row.events for row in self.staged)
+        self._committer.remove_output(self, complete=not lost)
+        self._tap.close()
+        dropped = {**last.dropped, "closed": lost} if lost else last.dropped
+        self._final = EdgeCounters(last.offered, last.delivered + last.pending - lost, dropped)
+        if lost:
+            _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
+        if self._timer is not None:
+            self._timer.cancel()

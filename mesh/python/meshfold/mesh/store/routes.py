@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from meshfold.core import Address, Event, Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
@@ -43,6 +45,7 @@ class DurableRoutes:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         handlers: Handlers,
         bridges: Bridges,
         log: DurableLog,
@@ -52,10 +55,14 @@ class DurableRoutes:
         self._bridges = bridges
         self.log = log
         self.payloads = payloads
-        self.committer = Committer(runtime, LocalStore(runtime.store.restart_state.folder / FILE))
+        self.committer = Committer(runtime, scope, LocalStore(runtime.store.restart_state.folder / FILE))
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
         self._merges: dict[str, Bridge] = {}
+        self._scope = scope.child("bridges")
+        # The readers close first, and then what they have caused is stored.
+        for table in (self._shares, self._reads, self._merges):
+            scope.defer(partial(_close_together, table))
         handlers.answers("durable_acknowledge", self._acknowledge)
 
     def share(
@@ -85,7 +92,9 @@ class DurableRoutes:
         is_first = route.address not in self._bridges.outgoing
         beside = live(LIVE_FLOW)
         beside.on_demand = is_first
-        bridge = DurableShare(self._runtime, self.log, self.committer, route, options, policy, beside)
+        bridge = DurableShare(
+            self._runtime, self._scope, self.log, self.committer, route, options, policy, beside
+        )
         self._shares[route.address] = bridge
         return bridge
 
@@ -109,9 +118,9 @@ class DurableRoutes:
         if options.name is not None:
             self._require_folder(route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
-            LatestRead(runtime, source or self.log, route, options)
+            LatestRead(runtime, self._scope, source or self.log, route, options)
             if options.contract == "latest"
-            else HistoryRead(runtime, source or self.log, self.committer, route, options)
+            else HistoryRead(runtime, self._scope, source or self.log, self.committer, route, options)
         )
         bridge.start()
         return bridge
@@ -128,13 +137,13 @@ class DurableRoutes:
         await shared.reached("durable", timeout_s)
         await self.payloads.store(event, shared.options, timeout_s)
 
-    def writer(self, route: Route[Any], options: ShareOptions, key: str) -> RouteWriter:
+    def writer(self, scope: Scope, route: Route[Any], options: ShareOptions, key: str) -> RouteWriter:
         """Return a writer for batches that do not come from the node's graph.
 
         :raises WiringError: if this process does not own the node's folder
         """
         self._require_folder(route)
-        return RouteWriter(self._runtime, self.log, self.committer, route, options, key)
+        return RouteWriter(self._runtime, scope, self.log, self.committer, route, options, key)
 
     def figures(self) -> list[dict[str, Any]]:
         """Return the counters of the open outboxes, with one row for each route."""
@@ -148,11 +157,11 @@ class DurableRoutes:
                 )
         return [{"route": route, **counters} for route, counters in sums.items()]
 
-    def merge(self, into: Route[Any], create: Callable[[], Bridge]) -> Bridge:
+    def merge(self, into: Route[Any], create: Callable[[Scope], Bridge]) -> Bridge:
         """Create the bridge that merges into a route. See `Node.merge`."""
         if (known := self._merges.get(into.address)) is not None and known.state != "closed":
             raise _in_use(into, "merged")
-        bridge = self._merges[into.address] = create()
+        bridge = self._merges[into.address] = create(self._scope)
         return bridge
 
     def _require_folder(self, route: Route[Any]) -> None:
@@ -175,11 +184,10 @@ class DurableRoutes:
             self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
         return {}
 
-    async def close(self) -> None:
-        """Close the readers, then store what they caused, then close the file."""
-        for bridges in (self._merges, self._reads, self._shares):
-            await asyncio.gather(*(bridge.close() for bridge in bridges.values()))
-        await self.committer.close()
+
+async def _close_together(bridges: Mapping[str, Bridge]) -> None:
+    """Each may wait some seconds for the broker."""
+    await all_of([bridge.close() for bridge in list(bridges.values())])
 
 
 def _in_use(route: Route[Any], how: str) -> WiringError:

@@ -6,12 +6,11 @@ The producer asks the reader how far it has come. So neither keeps a state that 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from meshfold._native import between_turns
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.policy import FlowPolicy
@@ -44,6 +43,7 @@ class ReaderWindow:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         requester: Requester,
         find: Callable[[], Awaitable[Identity | None]],
         share: Bridge,
@@ -56,9 +56,8 @@ class ReaderWindow:
         self._find = find
         self._reader = reader
         self._capacity = capacity
-        self._problem = f"window {share.route.address} {reader}"
-        self._job: asyncio.Task[None] | None = None
-        self._frozen = False
+        self._scope = scope
+        self._job: asyncio.Task[object] | None = None
         self._waits = 0
         graph = runtime.graph
         flow = FlowPolicy("propagate", overflow="block")
@@ -80,13 +79,12 @@ class ReaderWindow:
         ]
 
     def _on_ready(self) -> None:
-        # Called in the publisher's thread. A closed loop means that the node has stopped.
-        with contextlib.suppress(RuntimeError):
-            self._runtime.loop.call_soon_threadsafe(self._wake)
+        # Called in the publisher's thread.
+        self._scope.call_soon_threadsafe(self._wake)
 
     def _wake(self) -> None:
-        if not self._frozen and (self._job is None or self._job.done()):
-            self._job = self._runtime.loop.create_task(self._run())
+        if not self._scope.closing and (self._job is None or self._job.done()):
+            self._job = self._scope.isolate(f"asking {self._reader} for its position", self._run())
 
     async def _run(self) -> None:
         """Return credit, until the reader has everything."""
@@ -125,9 +123,9 @@ class ReaderWindow:
         full = self._tap.pending >= self._capacity
         if answer is None or answer["seq"] is None:
             if full:
-                runtime.problems.report(self._problem, f"{route.text} waits until {self._reader} reads it")
+                self._scope.report("full", f"{route.text} waits until {self._reader} reads it")
             return 0
-        runtime.problems.clear(self._problem)
+        self._scope.clear("full")
         lost = (
             probe
             and full
@@ -144,9 +142,7 @@ class ReaderWindow:
 
     async def freeze(self) -> None:
         """Return no more credit."""
-        self._frozen = True
-        await end_jobs([self._job] if self._job else [])
-        self._runtime.problems.clear(self._problem)
+        await self._scope.close()
 
     def close(self) -> None:
         """Stop holding producers up. Call `freeze` first."""

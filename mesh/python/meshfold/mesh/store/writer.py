@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from meshfold.core import Route
-from meshfold.core.concurrency.tasks import first_of
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.committer import Committer
@@ -28,10 +29,13 @@ __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 CONFIRM_S: Final = 1.0
 IDLE_S: Final = 3.0
 
+_log = logging.getLogger("meshfold.mesh")
+
 
 class RouteWriter:
     """An outbox with its sender. It is an `Output` of the committer whose batches are sealed already.
 
+    :param scope: for this writer alone
     :param key: the name of the outbox in the node's file
     :param in_cut: whether rows are written only as part of a cut, and sent after it
     """
@@ -41,6 +45,7 @@ class RouteWriter:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         log: DurableLog,
         committer: Committer,
         route: Route[Any],
@@ -50,10 +55,10 @@ class RouteWriter:
         in_cut: bool = False,
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._log = log
         self._committer = committer
         self._options = options
-        self._key = key
         self.route = route
         self.in_cut = in_cut
         self.staged: list[Row] = []
@@ -101,19 +106,10 @@ class RouteWriter:
         error = self.sender.error
         return error if error and (not error.retryable or error.fields.get("because") == "full") else None
 
-    async def attempt(self, what: str, work: Callable[[], Awaitable[object]]) -> MeshfoldError | None:
-        """Do some work. Return its error, which is also shown as a problem of the node."""
-        try:
-            await work()
-        except MeshfoldError as error:
-            self._runtime.problems.report(f"{what} {self._key}", f"{what} of {self.route.text}: {error}")
-            return error
-        self._runtime.problems.clear(f"{what} {self._key}")
-        return None
-
-    async def run(self, each_round: Callable[[], Awaitable[object]] | None = None) -> None:
-        """Send, confirm and evict the rows of the open outbox, until cancelled."""
-        await first_of(self.sender.run(), self._maintain(each_round))
+    def start(self, each_round: Callable[[], Awaitable[object]] | None = None) -> None:
+        """Send, confirm and evict the rows of the open outbox, until the scope closes."""
+        self._scope.spawn("sending", self.sender.run())
+        self._scope.spawn("confirming", self._maintain(each_round))
 
     async def _maintain(self, each_round: Callable[[], Awaitable[object]] | None) -> None:
         runtime = self._runtime
@@ -124,16 +120,19 @@ class RouteWriter:
                 async with asyncio.timeout(IDLE_S):
                     await outbox.until(lambda: outbox.confirmed < outbox.last)
             await asyncio.sleep(CONFIRM_S)
-            if grants != (grants := set(runtime.grants)):
+            if grants != runtime.grants.keys():
+                grants = set(runtime.grants)
                 self.sender.verify_soon()
             if each_round is not None:
                 await each_round()
-            await self.attempt("confirmation", self.sender.confirm)
-            await self.attempt("outbox", self._tidy)
+            await self._scope.attempt(
+                "confirming", self.sender.confirm, problem=f"confirmation of {self.route.text}"
+            )
+            await self._scope.attempt("outbox", self._tidy, problem=f"outbox of {self.route.text}")
             if why := self.sender.error or (outbox.is_full and "its outbox is full"):
-                runtime.problems.report(f"sending {self._key}", f"{self.route.text} is not stored: {why}")
+                self._scope.report("sending", f"{self.route.text} is not stored: {why}")
             else:
-                runtime.problems.clear(f"sending {self._key}")
+                self._scope.clear("sending")
 
     async def _tidy(self) -> None:
         if self._options.contract != "latest":
@@ -153,10 +152,12 @@ class RouteWriter:
             "outbox_limit_bytes": outbox.limit_bytes,
         }
 
-    async def close(self) -> None:
-        """Save how far the rows were sent. Call it after `run` has ended."""
-        for what in ("sending", "confirmation", "snapshot", "token"):
-            self._runtime.problems.clear(f"{what} {self._key}")
-        if self.outbox.is_open:
-            await self.attempt("outbox", self.outbox.save)
-        self.outbox.notify()
+    async def save(self) -> None:
+        """Save how far the rows were sent. Call it after the scope has closed."""
+        try:
+            if self.outbox.is_open:
+                await self.outbox.save()
+        except MeshfoldError as error:
+            _log.warning("some events of %s will be sent again: %s", self.route.text, error)
+        finally:
+            self.outbox.notify()

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import ParseResult
 
@@ -19,6 +19,7 @@ from nats import errors
 from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
 
+from meshfold.core.concurrency.scope import OnFailure
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.base.forks import register_after_fork
@@ -91,9 +92,10 @@ class HardenedClient(Client):
 
     tls_wanted = False
 
-    def __init__(self, malformed: Callable[[str], None]) -> None:
+    def __init__(self, malformed: Callable[[str], None], failed: OnFailure) -> None:
         super().__init__()
         self._malformed = malformed
+        self._failed = failed
         self._loop = asyncio.get_running_loop()
         self._subscribers: dict[bytes, _Subscriber] = {}
         #: the socket, from the login until it is aborted
@@ -231,7 +233,20 @@ class HardenedClient(Client):
         # nats-py closes the old socket and waits until the system has sent its bytes or given up, which takes 16 minutes if the
         # address has changed or the server is silent.
         self._abort()
-        await super()._attempt_reconnect()
+        await self._watched("reconnecting", super()._attempt_reconnect())
+
+    async def _ping_interval(self) -> None:
+        await self._watched("pinging the server", super()._ping_interval())
+
+    async def _flusher(self) -> None:
+        await self._watched("flushing", super()._flusher())
+
+    async def _watched(self, name: str, work: Awaitable[None]) -> None:
+        """nats-py never looks at how its tasks end."""
+        try:
+            await work
+        except Exception as error:  # noqa: BLE001 - the owner of the transport gets it
+            self._failed(name, error)
 
     def _abort(self) -> None:
         self._wire = None

@@ -14,6 +14,7 @@ from typing import Any
 
 from nats import errors
 
+from meshfold.core.concurrency.scope import OnFailure
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh.transport.client import HardenedClient, NoTlsOffered
@@ -64,6 +65,7 @@ class Connection:
     :param emit: called with (kind, detail) of an event
     :param lost: called when the connection was closed for good
     :param ending: called when the server announces that it will shut down (lame duck mode)
+    :param failed: called when a task of the client has ended with an error
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class Connection:
         emit: Callable[[Any, str], None],
         lost: Callable[[Connection], None],
         ending: Callable[[Connection], None],
+        failed: OnFailure,
     ) -> None:
         self._urls = urls
         self._login = login
@@ -88,7 +91,7 @@ class Connection:
         self._asked: dict[str, list[_Asked]] = {}
         self._errors: list[Exception] = []
         self._up = False
-        self.client = HardenedClient(lambda detail: emit("malformed", detail))
+        self.client = HardenedClient(lambda detail: emit("malformed", detail), failed)
         self.client.tls_wanted = login.tls is not None
         self.expires_s: int | None = None
         #: whether the login can only ask for a new one

@@ -8,10 +8,12 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Backoff, wait_for_event
 from meshfold.core.errors import (
     ConfigError,
     GrantDenied,
@@ -33,8 +35,7 @@ __all__ = ("NatsTransport", "check_url", "check_urls")
 #: A login is renewed after this part of its remaining time.
 RENEW_AT = 2 / 3
 RENEW_S_MIN = 0.2
-RETRY_S_MIN = 0.1
-RETRY_S_MAX = 5.0
+RECONNECT = Backoff(0.1, 5.0)
 #: If a connection fails sooner than this, there is a pause before the next one.
 STEADY_S = 5.0
 #: Seconds that a replaced connection waits for pending answers.
@@ -116,7 +117,7 @@ class NatsTransport:
         self._gated_bytes = 0
         #: set when a new connection is needed
         self._wanted = asyncio.Event()
-        self._jobs = BackgroundTasks()
+        self._scope: Scope | None = None
         #: replaced connections that wait for pending answers
         self._retiring: set[Connection] = set()
         self._closed = False
@@ -179,18 +180,23 @@ class NatsTransport:
             _log.warning("%s is connected again after %.1f s", self._name, now - self._lost_at)
             self._lost_at = None
 
-    async def connect(self) -> None:
+    async def connect(self, owner: Scope | None = None) -> None:
         """Connect.
 
+        :param owner: gets the failure if a task of the transport fails. Without one, `close` raises it
         :raises TransportClosed: if no server can be reached, or all refuse the login
         :raises GrantDenied: if they refuse the narrow login, too, because the node was retired
         :raises ConfigError: if it is not a NATS server, too old, or does not offer the requested TLS
         """
+        if self._scope is None:
+            self._scope = Scope(f"transport of {self._name}") if owner is None else owner.child("transport")
         connection = self._connection = await self._open()
         self._emit("connected", connection.client.server_version())
-        self._jobs.start(self._supervise())
+        self._scope.spawn("renewing the login", self._supervise())
         if local := tuple(filter(is_local, self._urls)):
-            self._jobs.start(self._return_to(local))
+            self._scope.every(
+                "returning to the local server", RETURN_S, partial(self._return_to, local), at_once=False
+            )
 
     async def _open(self) -> Connection:
         """Connect with the login, or with the narrow one if the server refuses it."""
@@ -241,8 +247,13 @@ class NatsTransport:
             emit=emit,
             lost=self._on_lost,
             ending=self._on_ending,
+            failed=self._on_failure,
         )
         return made
+
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        if self._scope is not None:
+            self._scope.fail(name, error)
 
     def _on_lost(self, connection: Connection) -> None:
         """The server closed the connection for good, as it does when a login expires."""
@@ -257,33 +268,29 @@ class NatsTransport:
 
     async def _supervise(self) -> None:
         loop = asyncio.get_running_loop()
-        pause_s = RETRY_S_MIN
+        pauses = RECONNECT.pauses()
         made_at = loop.time()
         while not self._closed:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._wanted.wait(), self._renewal_in_s())
+            await wait_for_event(self._wanted, self._renewal_in_s())
             if self._wanted.is_set() and loop.time() - made_at < STEADY_S:
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, RETRY_S_MAX)
+                await asyncio.sleep(next(pauses))
             else:
-                pause_s = RETRY_S_MIN
+                pauses = RECONNECT.pauses()
             self._wanted.clear()
             try:
                 await self.renew()
-            except MeshfoldError as error:
+            except (MeshfoldError, OSError) as error:
                 _log.warning("login of %s not renewed: %s", self._name, error)
                 self._counts["renewal_failed"] += 1
                 self._wanted.set()
             made_at = loop.time()
 
     async def _return_to(self, local: tuple[str, ...]) -> None:
-        """Move back to the server on this machine as soon as it is in the same cluster as the server in use."""
-        while True:
-            await asyncio.sleep(RETURN_S)
-            current = self._connection
-            if current is not None and current.is_remote and await self._is_joined(local, current):
-                _log.info("%s returns to the server on its own machine", self._name)
-                self._wanted.set()
+        """Move back to the server on this machine if it is in the same cluster as the server in use."""
+        current = self._connection
+        if current is not None and current.is_remote and await self._is_joined(local, current):
+            _log.info("%s returns to the server on its own machine", self._name)
+            self._wanted.set()
 
     async def _is_joined(self, urls: tuple[str, ...], current: Connection) -> bool:
         def ignore(*_: object) -> None:
@@ -297,6 +304,7 @@ class NatsTransport:
             emit=ignore,
             lost=ignore,
             ending=ignore,
+            failed=self._on_failure,
         )
         try:
             await probe.connect()
@@ -331,9 +339,9 @@ class NatsTransport:
                 await fresh.abandon()
                 raise
             self._counts["renewals"] += 1
-        if old is not None:
+        if old is not None and self._scope is not None:
             self._retiring.add(old)
-            self._jobs.start(self._retire(old))
+            self._scope.spawn("closing the old connection", self._retire(old))
         self._emit("connected", "login renewed")
 
     async def _move(self, old: Connection | None, fresh: Connection) -> None:
@@ -384,7 +392,7 @@ class NatsTransport:
     async def _retire(self, old: Connection) -> None:
         deadline = asyncio.get_running_loop().time() + RETIRE_S
         while old.requests_out and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110 - bounded
-            await asyncio.sleep(RETRY_S_MIN)
+            await asyncio.sleep(RECONNECT.first_s)
         await old.close(drain=True)
         self._retiring.discard(old)
 
@@ -536,7 +544,13 @@ class NatsTransport:
             return
         async with self._moving:
             self._closed = True
-        await self._jobs.close()
+        try:
+            if self._scope is not None:
+                await self._scope.close()
+        finally:
+            await self._close_connections(drain)
+
+    async def _close_connections(self, drain: bool) -> None:
         for old in self._retiring:
             await old.abandon()
         if self._connection is not None:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold.consensus import Elections, RaftLog
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, NoQuorum, NotLeader, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action, require_admin
@@ -49,7 +50,6 @@ class Control:
         authority: AuthorityFolder,
         responder: Responder,
         log: RaftLog,
-        raft: RaftTransport,
         signing: PolicySigning,
         policy_store: PolicyStore,
     ) -> None:
@@ -64,16 +64,20 @@ class Control:
         self.authority = authority
         self.renewal = CredentialRenewal(runtime, log, authority)
         self.signing = signing
-        self._raft = raft
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)
         responder.serve(RAFT_CHANNEL, self.raft_channel)
 
     @classmethod
     async def open(
-        cls, runtime: Runtime, requester: Requester, responder: Responder, policy_sync: PolicySync
+        cls,
+        runtime: Runtime,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        policy_sync: PolicySync,
     ) -> Control:
-        """Open the log and the keys of this voter. They are created on first use.
+        """Open the log and the keys of this voter. They are created on first use, and closed with the scope, also after an error.
 
         The voter that leads makes sure that it has the newest log and all keys before it decides anything.
 
@@ -84,26 +88,23 @@ class Control:
         state_dir = runtime.context.state_dir
         authority = AuthorityFolder.open(runtime.context.authority_dir or state_dir / "authority")
         grace_ms = authority.first_grace_ms()
-        raft = RaftTransport(GROUP, runtime, requester)
+        raft = RaftTransport(GROUP, runtime, scope.child("raft"), requester)
         group = await asyncio.to_thread(open_group, runtime, raft)
+        scope.defer(group.close)
         folder = group_folder(state_dir, runtime.identity)
         path = folder / "keys"
         store = KeyStore.load(path) if path.exists() else KeyStore.empty(path)
         tree = KeyTree(runtime.context.cluster, store)
         shared = SharedKeys(store, group)
-        signing = PolicySigning(runtime, requester, responder, group, tree, shared, folder / "signed")
+        signing = PolicySigning(runtime, scope, requester, responder, group, tree, shared, folder / "signed")
         policy_store = PolicyStore(runtime, policy_sync, group, tree, shared, signing, grace_ms)
-        control = cls(runtime, authority, responder, group, raft, signing, policy_store)
+        control = cls(runtime, authority, responder, group, signing, policy_store)
         control.allow_replicas()
-        try:
-            await raft.listen(group)
-            group.start()
-            if len(runtime.known_voters.replicas) == 1 and group.has_members([raft_id(runtime.identity.tag)]):
-                # Nobody has to be waited for, so the policy is in force before the first query.
-                await policy_store.lead()
-        except BaseException:
-            await control.close()
-            raise
+        await raft.listen(group)
+        group.start()
+        if len(runtime.known_voters.replicas) == 1 and group.has_members([raft_id(runtime.identity.tag)]):
+            # Nobody has to be waited for, so the policy is in force before the first query.
+            await policy_store.lead()
         return control
 
     def allow_replicas(self) -> None:
@@ -196,12 +197,6 @@ class Control:
             with contextlib.suppress(NotLeader, NoQuorum, ConfigError, TimeoutError):
                 async with asyncio.timeout(LEAVE_S):
                     await self._hand_over()
-
-    async def close(self) -> None:
-        """Close the log, and the connections to the other voters."""
-        await self.signing.close()
-        await self.log.close()
-        await self._raft.close()
 
 
 class LeaderHandlers:

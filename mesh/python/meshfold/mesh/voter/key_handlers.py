@@ -6,12 +6,12 @@ Changes need KEY_ADMIN. `PolicyStore` makes them.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
+from functools import partial
 from typing import Final
 
 from meshfold.core import Address
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import (
     FrameRejected,
     KeyMissing,
@@ -82,42 +82,46 @@ class KeyHandlers:
         self._clock_check = clock_check
         #: the checkpoints that the rotation plan has of each node
         self._counted: dict[bytes, list[Checkpoint]] = {}
-        self._job: asyncio.Task[None] | None = None
+        self._pruned_ms = runtime.clock.mono_ms()
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
         handlers.serve(KEY_SHRED, self.shred)
         handlers.serve(KEY_DECLARE, self.declare)
         handlers.serve(NODE_DECIDE, self.decide)
 
-    def start(self) -> None:
-        """Publish the policy and rotate keys from now on."""
-        self._job = asyncio.get_running_loop().create_task(self._run())
+    def start(self, scope: Scope) -> None:
+        """Publish the policy, rotate keys and remove ended revocations from now on, whenever this voter leads."""
+        scope.every(
+            "publishing the policy",
+            HEARTBEAT_MS / 1000,
+            self._publish,
+            problem="the policy is not published",
+            quiet=(TransportClosed, KeyMissing, NotLeader, NoQuorum, FrameRejected),
+        )
+        scope.every(
+            "rotating keys",
+            HEARTBEAT_MS / 1000,
+            self._rotate_due,
+            problem="keys are not rotated by their age",
+            quiet=(NotLeader, NoQuorum),
+        )
+        scope.every("pruning revocations", HEARTBEAT_MS / 1000, partial(self._prune_if_due, scope))
 
-    async def _run(self) -> None:
+    async def _publish(self) -> None:
+        await self._store.lead()
+        await self._store.publish()
+
+    async def _prune_if_due(self, scope: Scope) -> None:
         clock = self._runtime.clock
-        pruned_ms = clock.mono_ms()
-        while True:
-            # Only the leader publishes and changes the policy.
-            with contextlib.suppress(TransportClosed, KeyMissing, NotLeader, NoQuorum, FrameRejected):
-                await self._store.lead()
-                await self._store.publish()
-            await self._rotate_due()
-            await asyncio.sleep(HEARTBEAT_MS / 1000)
-            self._count_frames()
-            if not self._control.leads:
-                continue
-            # With a clock that is ahead, revocations that still hold would seem to have ended.
-            if clock.mono_ms() - pruned_ms > PRUNE_MS and self._clock_check.confirmed:
-                pruned_ms = clock.mono_ms()
-                await self._prune()
-
-    async def _prune(self) -> None:
-        problems = self._runtime.problems
-        try:
-            await self._store.prune(self._runtime.clock.now_ms())
-            problems.clear("revocations")
-        except MeshfoldError as error:
-            problems.report("revocations", f"ended revocations not left out: {error}")
+        # With a clock that is ahead, revocations that still hold would seem to have ended.
+        if (
+            self._control.leads
+            and clock.mono_ms() - self._pruned_ms > PRUNE_MS
+            and self._clock_check.confirmed
+        ):
+            self._pruned_ms = clock.mono_ms()
+            prune = partial(self._store.prune, clock.now_ms())
+            await scope.attempt("revocations", prune, problem="ended revocations not left out")
 
     def _count_frames(self) -> None:
         """Add the frame counters of the last heartbeats to the rotation plan."""
@@ -137,19 +141,13 @@ class KeyHandlers:
                 self._store.plan.sealed(parse_address(route.address).tokens, tag, incarnation, frames)
 
     async def _rotate_due(self) -> None:
-        problems = self._runtime.problems
-        try:
-            if self._control.leads:
-                await self._store.lead()
-                async with self._store.choosing_rotations:
-                    root_age_ms = await self._store.root_age_ms()
-                    for path in self._store.plan.due(self._runtime.clock.mono_ms(), root_age_ms):
-                        await self._rotate_planned(path)
-            problems.clear("age of keys")
-        except (NotLeader, NoQuorum):
-            pass
-        except MeshfoldError as error:
-            problems.report("age of keys", f"keys are not rotated by their age: {error}")
+        self._count_frames()
+        if self._control.leads:
+            await self._store.lead()
+            async with self._store.choosing_rotations:
+                root_age_ms = await self._store.root_age_ms()
+                for path in self._store.plan.due(self._runtime.clock.mono_ms(), root_age_ms):
+                    await self._rotate_planned(path)
 
     async def _rotate_planned(self, path: tuple[str, ...]) -> None:
         problems = self._runtime.problems
@@ -269,8 +267,3 @@ class KeyHandlers:
             )
         record = await self._store.decide_clone(identity.tag, refused)
         return Signed(RefusedCopy(refused.hex(), record.policy_epoch), record.encode())
-
-    async def close(self) -> None:
-        """Stop the regular work."""
-        if self._job is not None:
-            await end_jobs((self._job,))

@@ -16,6 +16,8 @@ import zlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, NotLeader, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
@@ -39,6 +41,7 @@ ASK_S: Final = 5.0
 CLOSE_S: Final = 10.0
 #: The log key of the revoked logins.
 LOGINS_KEY: Final = "logins"
+PROBLEM: Final = "logins not revoked at the broker"
 
 
 class LoginRevoker:
@@ -61,8 +64,13 @@ class LoginRevoker:
         self._closing = asyncio.Event()
         #: how often a server accepted a newer account
         self.pushed = 0
-        self._job = asyncio.get_running_loop().create_task(self._run())
+
+    def start(self, scope: Scope) -> None:
+        """Revoke logins from now on, whenever this voter leads."""
         self._wake.set()
+        # `check_lead` asks for the next attempt.
+        scope.when("revoking logins", self._wake, self._revoke_if_leading, backoff=None, problem=PROBLEM)
+        scope.defer(self._finish)
 
     def check_lead(self) -> None:
         """Take over if this voter has become the leader, or the last attempt failed. Call it regularly."""
@@ -80,18 +88,14 @@ class LoginRevoker:
             self._pushed = False
             self._wake.set()
 
-    async def _run(self) -> None:
-        while not self._closing.is_set():
-            await self._wake.wait()
-            self._wake.clear()
-            try:
-                await self._revoke()
-                self._runtime.problems.clear("logins")
-            except NotLeader:
-                self._runtime.problems.clear("logins")
-            except (MeshfoldError, OSError) as error:
-                self._term = 0
-                self._runtime.problems.report("logins", f"logins not revoked at the broker: {error}")
+    async def _revoke_if_leading(self) -> None:
+        try:
+            await self._revoke()
+        except NotLeader:
+            pass
+        except (MeshfoldError, OSError):
+            self._term = 0
+            raise
 
     async def _take_over(self) -> None:
         """Continue where the last leader stopped. It may have ended while a login was spared."""
@@ -123,11 +127,11 @@ class LoginRevoker:
                 await self._record_revocations()
                 if self._spared is not None:
                     # The policy goes first, so that a node knows why it is disconnected.
-                    await self._pause(POLICY_S)
+                    await wait_for_event(self._closing, POLICY_S)
                     await self._runtime.transport.barrier()
                     await self._push()
                     if self._spared:
-                        await self._pause(LEAD_S)
+                        await wait_for_event(self._closing, LEAD_S)
             finally:
                 await self._end_sparing()
             if not self._pushed:
@@ -215,24 +219,22 @@ class LoginRevoker:
                         self._pushed = True
                         self.pushed += 1
                         return
-                await self._pause(RETRY_S)
+                await wait_for_event(self._closing, RETRY_S)
                 if self._closing.is_set():
                     break
         finally:
             await transport.close()
         raise TransportTimeout("no server takes the account", subject=subject, timeout_s=ASK_S)
 
-    async def close(self) -> None:
-        """Stop after the current step. Cancelling a connect would leave its connection open."""
+    async def _finish(self) -> None:
+        """Finish the current step without its pauses, or make a last one. Cancelling a connect would leave its connection open."""
         self._closing.set()
-        self._wake.set()
-        await asyncio.wait({self._job}, timeout=CLOSE_S)
-        self._job.cancel()
-        await asyncio.gather(self._job, return_exceptions=True)
-
-    async def _pause(self, seconds: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._closing.wait(), seconds)
+        with contextlib.suppress(MeshfoldError, OSError):
+            async with asyncio.timeout(CLOSE_S):
+                if not self._changing.locked():
+                    await self._revoke()
+                async with self._changing:
+                    pass
 
 
 def _ends_s(retired: Identity, now_s: int) -> int:

@@ -14,10 +14,11 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.consensus import RaftLog
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import uninterrupted
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
@@ -59,6 +60,7 @@ class PolicySigning:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         requester: Requester,
         responder: Responder,
         log: RaftLog,
@@ -74,8 +76,7 @@ class PolicySigning:
         self._last_signed = LastSigned(signed)
         self._signing = asyncio.Lock()
         self._fetching = asyncio.Lock()
-        #: queries whose signatures are no longer needed
-        self._late: set[asyncio.Task[Any]] = set()
+        self._scope = scope
         responder.serve(POLICY_SIGN, self.answer_sign)
         responder.serve(VOTER_KEYS, self.answer_keys)
 
@@ -101,21 +102,21 @@ class PolicySigning:
         signatures = [own]
         refusals = list[str]()
         floor = Rank(0, 0)
-        pending = {asyncio.create_task(self._ask_signature(one, record, request)) for one in self._others()}
+        # The slower voters go on after the return, because they also store the keys.
+        pending = {
+            self._scope.isolate("asking for a signature", self._ask_signature(voter, record, request))
+            for voter in self._others()
+        }
         while pending and 2 * len(signatures) <= voters:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                found = task.result()
+                found = "this voter stops" if task.cancelled() else task.result()
                 if isinstance(found, str):
                     refusals.append(found)
                 elif isinstance(found, _Signature):
                     signatures.append(found)
                 else:
                     floor = max(floor, found)
-        # The slower voters go on, because they also store the keys.
-        for task in pending:
-            self._late.add(task)
-            task.add_done_callback(self._late.discard)
         if 2 * len(signatures) > voters:
             return replace(record, signatures=tuple((one.tag, one.signature) for one in signatures)), floor
         if floor >= record.rank:
@@ -260,8 +261,8 @@ class PolicySigning:
 
     async def _sign(self, record: PolicyRecord) -> _Signature | None:
         """Sign a record, unless this voter has signed another one of its rank, or a higher rank. The rank is on disk first."""
-        # Shielded: a cancelled caller must not let the next write begin before this one has ended.
-        return await asyncio.shield(asyncio.ensure_future(self._sign_next(record)))
+        # A cancelled caller must not let the next write begin before this one has ended.
+        return await uninterrupted(self._sign_next(record))
 
     async def _sign_next(self, record: PolicyRecord) -> _Signature | None:
         digest = record.head_digest()
@@ -272,7 +273,3 @@ class PolicySigning:
             if record.rank > last.rank:
                 await asyncio.to_thread(last.save, record.rank, digest)
             return _Signature(*record.sign(self._runtime.keys))
-
-    async def close(self) -> None:
-        """Cancel the queries."""
-        await end_jobs(self._late)

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from typing import Final
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
@@ -32,13 +32,13 @@ PAUSE_S: Final = 1.0
 class RaftChannels:
     """The channels on which one voter sends and receives Raft messages."""
 
-    def __init__(self, runtime: Runtime, requester: Requester) -> None:
+    def __init__(self, runtime: Runtime, scope: Scope, requester: Requester) -> None:
         self._runtime = runtime
         self._requester = requester
         #: the channel to each voter that has agreed, by tag
         self._agreed: dict[bytes, Channel] = {}
         self._asking: set[bytes] = set()
-        self._jobs = BackgroundTasks()
+        self._scope = scope
 
     def seal(self, voter: Identity, data: bytes, subject: str) -> bytes:
         """Seal a message: on a channel if there is one, else in a box."""
@@ -47,7 +47,7 @@ class RaftChannels:
             return channel.seal_request(FrameKind.CONSENSUS, data, subject, now_ms)
         if voter.tag not in self._asking:
             self._asking.add(voter.tag)
-            self._jobs.start(self._agree(voter))
+            self._scope.isolate("agreeing on a channel", self._agree(voter))
         return seal_message(self._runtime, FrameKind.CONSENSUS, voter, data, subject)
 
     async def _agree(self, voter: Identity) -> None:
@@ -78,7 +78,3 @@ class RaftChannels:
         """Stop using the channel to a voter, unless it is one to this incarnation."""
         if (channel := self._agreed.get(voter.tag)) is not None and channel.incarnation != unless:
             del self._agreed[voter.tag]
-
-    async def close(self) -> None:
-        """Cancel the queries."""
-        await self._jobs.close()

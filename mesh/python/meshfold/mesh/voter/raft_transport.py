@@ -15,10 +15,10 @@ from collections import Counter, deque
 from typing import Final, NamedTuple
 
 from meshfold.consensus import RaftLog
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, TransportClosed
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed
 from meshfold.core.model.registry import FrameKind
-from meshfold.core.ports import Message, Subscribed
+from meshfold.core.ports import Message
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message
@@ -50,8 +50,8 @@ class _Outgoing(NamedTuple):
 class RaftTransport:
     """The transport of one voter. Implements `meshfold.consensus.Wire`."""
 
-    def __init__(self, group: str, runtime: Runtime, requester: Requester) -> None:
-        self._channels = RaftChannels(runtime, requester)
+    def __init__(self, group: str, runtime: Runtime, scope: Scope, requester: Requester) -> None:
+        self._channels = RaftChannels(runtime, scope, requester)
         self._runtime = runtime
         self._group = group
         #: when the leader was last heard, by the clock of the event loop
@@ -59,8 +59,7 @@ class RaftTransport:
         self._waiting: deque[_Outgoing] = deque()
         self._wake = asyncio.Event()
         self._log: RaftLog | None = None
-        self._jobs: list[asyncio.Task[None]] = []
-        self._subscription: Subscribed | None = None
+        self._scope = scope
         #: messages that were sent
         self.sent = 0
         #: messages that could not be sent, by reason
@@ -86,15 +85,17 @@ class RaftTransport:
         self._wake.set()
 
     async def listen(self, log: RaftLog) -> None:
-        """Pass messages to the log, and begin to send.
+        """Pass messages to the log, and send, until the scope closes. Messages that wait then are lost.
 
         :raises TransportClosed: if the transport was closed
         """
         runtime = self._runtime
         self._log = log
         subject = runtime.subjects.raft(self._group, runtime.identity.tag)
-        self._subscription = await runtime.transport.subscribe(subject, self._on_message)
-        self._jobs = [runtime.loop.create_task(work) for work in (self._run(), self._watch_leader(log))]
+        subscription = await runtime.transport.subscribe(subject, self._on_message)
+        self._scope.when("sending", self._wake, self._send_waiting)
+        self._scope.spawn("watching the leader", self._watch_leader(log))
+        self._scope.defer(subscription.close)
 
     async def _watch_leader(self, log: RaftLog) -> None:
         """Replace a leader whose connection to the server has ended, without waiting for the election timeout."""
@@ -120,23 +121,19 @@ class RaftTransport:
             return bool(error.fields.get("no_responders"))
         return False
 
-    async def _run(self) -> None:
+    async def _send_waiting(self) -> None:
         runtime = self._runtime
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            while self._waiting:
-                message = self._waiting.popleft()
-                voter = message.to
-                subject = runtime.subjects.raft(self._group, voter.tag)
-                try:
-                    frame = self._channels.seal(voter, message.data, subject)
-                    await runtime.transport.publish(subject, frame)
-                    self.sent += 1
-                except TransportClosed:
-                    self.lost["closed"] += 1
-                except (MeshfoldError, KeyMissing) as error:
-                    self.lost[error.code] += 1
+        while self._waiting:
+            message = self._waiting.popleft()
+            subject = runtime.subjects.raft(self._group, message.to.tag)
+            try:
+                frame = self._channels.seal(message.to, message.data, subject)
+                await runtime.transport.publish(subject, frame)
+                self.sent += 1
+            except TransportClosed:
+                self.lost["closed"] += 1
+            except MeshfoldError as error:
+                self.lost[error.code] += 1
 
     def _on_message(self, message: Message) -> None:
         refusals = self._runtime.refusals
@@ -186,11 +183,3 @@ class RaftTransport:
         if (voter := self._peer(raft_id(tag))) is None:
             raise FrameRejected("member", f"{tag.hex()} is not another voter")
         return voter
-
-    async def close(self) -> None:
-        """Stop receiving and sending. Waiting messages are lost. Idempotent."""
-        if self._subscription is not None:
-            await self._subscription.close()
-            self._subscription = None
-        await end_jobs(self._jobs)
-        await self._channels.close()

@@ -3,45 +3,55 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import Any
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
+from meshfold.core.ports import LogStatus, TransportEvent
 from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, Appoint, Replica
-from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.voter.control import Control
+from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.voter_log import erase_keys, group_folder
-from meshfold.mesh.voter.voter_services import VoterServices
-from meshfold.security import Identity
+from meshfold.mesh.voter.voter_services import VoterParts, VoterServices
+from meshfold.security import Identity, PolicyRecord
 from meshfold.security.voter_list import VoterList
 
 __all__ = ("VoterRole",)
 
-RETRY_S: Final = 1.0
-
 
 class VoterRole:
-    """Opens and closes the `VoterServices` of one node."""
+    """Opens and closes the `VoterServices` of one node, and tells the other parts what they know.
 
-    def __init__(
-        self, runtime: Runtime, responder: Responder, voter_list: VoterListSync, services: VoterServices
-    ) -> None:
+    :param scope: closes while the node is still connected
+    :param log_scope: closes the control log, after everything that uses it
+    """
+
+    def __init__(self, parts: VoterParts, scope: Scope, log_scope: Scope) -> None:
+        runtime = parts.runtime
+        responder = parts.responder
+        self._parts = parts
         self._runtime = runtime
-        self._voter_list = voter_list
-        self._services = services
+        self._voter_list = parts.policy_sync.voter_list
+        self._scope = scope
+        #: the parents of the scopes of a voter, in the order in which they close
+        self._parents = (scope.child("services"), log_scope)
+        self._voter_scopes: list[Scope] = []
+        #: None on a node that is not a voter
+        self.services: VoterServices | None = None
         self._authority_dir = runtime.context.authority_dir or runtime.context.state_dir / "authority"
         self._started = False
         self._changing = asyncio.Lock()
         self._wake = asyncio.Event()
-        self._job: asyncio.Task[None] | None = None
         self._trouble = ""
         runtime.known_voters.on_change(self._wake.set)
+        runtime.transport.on_event(self._on_transport_event)
+        parts.policy_sync.on_policy(self._on_policy)
         responder.serve(VOTER_STATE, self.state)
         responder.serve(VOTER_APPOINT, self.appoint)
 
@@ -50,39 +60,37 @@ class VoterRole:
         return self._runtime.identity.tag in self._runtime.known_voters.replicas
 
     async def open(self) -> None:
-        """Open the services of a voter, and follow the voter list from now on. Raises as `VoterServices.open`."""
+        """Open the services of a voter, and follow the voter list from now on. Raises as `Control.open`."""
         if self._runtime.quiet:
             return
         if self._runtime.is_voter:
-            await self._services.open()
+            await self._open_services()
         self._wake.set()
-        self._job = self._runtime.loop.create_task(self._run())
+        self._scope.when(
+            "following the voter list", self._wake, self._try_follow, problem="cannot follow the voter list"
+        )
+        # A change that has begun is finished.
+        self._scope.defer(self._changing.acquire)
 
     async def start(self) -> None:
         """Start the services that need keys, now and whenever they are opened."""
         async with self._changing:
             self._started = True
-            await self._services.start()
+            if self.services is not None:
+                await self.services.start()
 
-    async def _run(self) -> None:
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            try:
-                async with self._changing:
-                    await self._follow()
-                self._trouble = ""
-                self._runtime.problems.clear("voter role")
-            except (MeshfoldError, OSError) as error:
-                self._trouble = str(error)
-                self._runtime.problems.report("voter role", f"cannot follow the voter list: {error}")
-                await asyncio.sleep(RETRY_S)
-                self._wake.set()
+    async def _try_follow(self) -> None:
+        try:
+            async with self._changing:
+                await self._follow()
+        except (MeshfoldError, OSError) as error:
+            self._trouble = str(error)
+            raise
+        self._trouble = ""
 
     async def _follow(self) -> None:
         runtime = self._runtime
-        services = self._services
-        if (control := services.control) is not None:
+        if (control := self.control) is not None:
             if self._is_replica:
                 control.allow_replicas()
                 return
@@ -90,25 +98,48 @@ class VoterRole:
             await self._close_services()
             control.policy_store.tree.store.erase()
         if self._is_replica:
+            await self._voter_list.save()
+            # The new login has the rights of a voter.
+            await runtime.transport.renew()
             await self._open_services()
         elif (group_folder(runtime.context.state_dir, runtime.identity) / "keys").exists():
             await asyncio.to_thread(self._erase)
 
     async def _open_services(self) -> None:
-        await self._voter_list.save()
-        # The new login has the rights of a voter.
-        await self._runtime.transport.renew()
+        parts = self._parts
+        scope, log_scope = self._voter_scopes = [parent.child("voter") for parent in self._parents]
         try:
-            await self._services.open()
+            control = await Control.open(
+                parts.runtime, log_scope, parts.requester, parts.responder, parts.policy_sync
+            )
+            log_scope.defer(self._forget_services)
+            self.services = VoterServices(parts, scope, control)
+            parts.runtime.directory.is_recorded = control.members.is_recorded
+            await self.services.listen()
             if self._started:
-                await self._services.start()
+                await self.services.start()
         except (MeshfoldError, OSError):
             await self._close_services()
             raise
 
     async def _close_services(self) -> None:
-        await self._services.stop()
-        await self._services.close()
+        scope, log_scope = self._voter_scopes
+        try:
+            await scope.close()
+        finally:
+            await log_scope.close()
+
+    def _forget_services(self) -> None:
+        self.services = None
+        self._runtime.directory.is_recorded = lambda identity: False
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if self.services is not None:
+            self.services.login_revoker.on_transport_event(event)
+
+    def _on_policy(self, record: PolicyRecord) -> None:
+        if self.services is not None:
+            self.services.on_policy(record)
 
     def _erase(self) -> None:
         """Erase the secrets of a former voter. The folder where the mesh was made keeps its authority, which others use."""
@@ -121,7 +152,7 @@ class VoterRole:
         """Answer `voter_state`: this node's issuer, if it has one, and how far its control log is."""
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "see the voters")
-        control = self._services.control
+        control = self.control
         complete = (self._authority_dir / "root.sealed").exists()
         return Replica(
             certificate=(self._authority_dir / "issuer" / "certificate").read_bytes() if complete else b"",
@@ -155,9 +186,43 @@ class VoterRole:
             await asyncio.to_thread(AuthorityFolder.install, self._authority_dir, files)
         return NOTHING
 
-    async def stop(self) -> None:
-        """Stop following the list, and stop the services."""
-        async with self._changing:
-            if self._job is not None:
-                await end_jobs((self._job,))
-            await self._services.stop()
+    @property
+    def control(self) -> Control | None:
+        """The control log; None on a node that is not a voter."""
+        return self.services.control if self.services is not None else None
+
+    @property
+    def expected(self) -> ExpectedMembers | None:
+        """The members that should run; None on a node that is not a voter."""
+        return self.services.expected if self.services is not None else None
+
+    @property
+    def expires_ms(self) -> dict[str, int]:
+        """See `VoterServices.expires_ms`. Empty on a node that is not a voter."""
+        return self.services.expires_ms if self.services is not None else {}
+
+    def status(self) -> list[dict[str, Any]]:
+        """The row of the control log in `status`; none on a node that is not a voter."""
+        return [self.services.control.status()] if self.services is not None else []
+
+    def silent_members(self) -> list[str]:
+        """The members that a voter does not hear any more. Empty on other nodes, which do not receive all heartbeats."""
+        return self.services.contacts.silent() if self.services is not None else []
+
+    def journals(self) -> list[str]:
+        """The journals of all tasks. Empty unless this node leads the voters."""
+        return self.services.store.journals() if self.services is not None else []
+
+    def log_status(self) -> LogStatus:
+        """The last known state of the control log, from this voter or from the heartbeats of the others."""
+        runtime = self._runtime
+        rows = self.status()
+        for voter in runtime.voters:
+            heartbeat = runtime.directory.last(voter.tag)
+            if heartbeat is not None and runtime.directory.alive(voter.tag):
+                rows += [row for row in heartbeat.groups if row.get("group") == GROUP]
+        names = tuple(voter.name for voter in runtime.voters)
+        newest = max(rows, key=lambda row: (row["term"], row["commit"]), default=None)
+        if newest is None:
+            return LogStatus(GROUP, None, 0, 0, names, runtime.name)
+        return LogStatus(GROUP, newest["leader"], newest["term"], newest["commit"], names, runtime.name)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from meshfold.consensus import Candidate, Lease
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged
 from meshfold.mesh.member.runtime import Runtime
@@ -48,6 +49,7 @@ class Candidacy:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         log: DurableLog,
         spec: TaskSpec,
         candidate: Candidate,
@@ -57,6 +59,7 @@ class Candidacy:
         started: Callable[[], object],
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._log = log
         self._candidate = candidate
         self._roster = roster
@@ -88,7 +91,6 @@ class Candidacy:
     async def run(self) -> None:
         """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
         election = self.spec.name.election
-        problems = self._runtime.problems
         try:
             while True:
                 try:
@@ -100,17 +102,19 @@ class Candidacy:
                     if not may_pass(error):
                         raise
                     _log.warning("%s cannot run: %s", election, error)
-                    problems.report(election, f"{election} cannot run: {error}")
+                    self._scope.report(election, f"{election} cannot run: {error}")
                     await asyncio.sleep(RETRY_S)
-                    problems.clear(election)
+                    self._scope.clear(election)
         finally:
-            problems.clear(election)
+            self._scope.clear(election)
 
     async def _lead(self, lease: Lease) -> None:
         try:
             while lease.valid:
                 self.term = None
                 await first_of(self._serve(lease), lease.ended())
+            if lease.failure is not None:
+                raise lease.failure
         finally:
             self.term = None
             await lease.resign()

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError
+from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store import DurableLog, Sections
 from meshfold.mesh.store.entry import Envelope, pack, unpack
@@ -33,14 +35,17 @@ _log = logging.getLogger("meshfold.mesh")
 class LocalCopy:
     """A snapshot and the changes after it, as rows with the numbers of their commits. They are sealed as the journal is."""
 
-    def __init__(self, runtime: Runtime, log: DurableLog, store: LocalStore, journal: Route[Any]) -> None:
+    def __init__(
+        self, runtime: Runtime, scope: Scope, log: DurableLog, store: LocalStore, journal: Route[Any]
+    ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._log = log
         self._store = store
         self._journal = journal
         self._key = f"copy of {journal.address}"
         self._last = 0
-        self._writing: asyncio.Task[None] | None = None
+        self._writing: asyncio.Task[object] | None = None
         self._retry_at = 0.0
 
     async def load(self) -> JournalState:
@@ -75,29 +80,26 @@ class LocalCopy:
             return
         if record.number != self._last + 1:
             record = Record("snapshot", record.token, record.number, dict(state.parts), record.outputs)
-        self._writing = loop.create_task(self._write(record))
+        self._writing = self._scope.spawn(f"writing the {self._key}", self._try_write(record))
         await asyncio.wait([self._writing], timeout=DISK_S)
+
+    async def _try_write(self, record: Record) -> None:
+        problem = f"only the broker has the state in {self._journal.text}"
+        if await self._scope.attempt(self._key, partial(self._write, record), problem=problem):
+            self._retry_at = self._runtime.loop.time() + RETRY_S
 
     async def _write(self, record: Record) -> None:
         route = self._journal
         data = msgspec.msgpack.encode(record)
-        problems = self._runtime.problems
-        try:
-            stamp = await self._log.wait_for_stamp(route)
-            parts = (
-                Sections(1, 1, b"", data[at : at + PART_BYTES]) for at in range(0, len(data), PART_BYTES)
-            )
-            frames = pack(frame for part in parts for frame in self._log.seal(route, part, stamp, Envelope()))
-            await self._store.write([Row(self._key, record.number, 0, 0, frames)], {})
-            self._last = record.number
-            if record.kind == "snapshot":
-                await self._store.evict(self._key, Totals(record.number - 1), before_ms=1)
-            problems.clear(self._key)
-        except MeshfoldError as error:
-            self._retry_at = self._runtime.loop.time() + RETRY_S
-            problems.report(self._key, f"only the broker has the state in {route.text}: {error}")
+        stamp = await self._log.wait_for_stamp(route)
+        parts = (Sections(1, 1, b"", data[at : at + PART_BYTES]) for at in range(0, len(data), PART_BYTES))
+        frames = pack(frame for part in parts for frame in self._log.seal(route, part, stamp, Envelope()))
+        await self._store.write([Row(self._key, record.number, 0, 0, frames)], {})
+        self._last = record.number
+        if record.kind == "snapshot":
+            await self._store.evict(self._key, Totals(record.number - 1), before_ms=1)
 
     async def stop(self) -> None:
         """Stop writing, at the end of a term."""
         await end_jobs([self._writing] if self._writing else [])
-        self._runtime.problems.clear(self._key)
+        self._scope.clear(self._key)

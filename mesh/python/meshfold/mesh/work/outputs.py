@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from meshfold.core import Route
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.routes import DurableRoutes
 
@@ -20,14 +20,24 @@ class Outputs:
     """
 
     def __init__(
-        self, durable: DurableRoutes, work: str, routes: Iterable[Route[Any]], options: ShareOptions
+        self,
+        durable: DurableRoutes,
+        scope: Scope,
+        work: str,
+        routes: Iterable[Route[Any]],
+        options: ShareOptions,
     ) -> None:
         self._committer = durable.committer
-        self._jobs = BackgroundTasks()
+        sending = scope.child("outputs")
         #: by address
         self.writers = {
-            route.address: durable.writer(route, options, f"{route.address} of {work}") for route in routes
+            route.address: durable.writer(
+                sending.child(route.text), route, options, f"{route.address} of {work}"
+            )
+            for route in routes
         }
+        scope.defer(self._save)
+        scope.defer(sending.close)
 
     async def open(self) -> None:
         """Continue with the outboxes of earlier runs. It may be repeated. Raises as `LocalStore`."""
@@ -35,14 +45,13 @@ class Outputs:
             if not writer.outbox.is_open:
                 await writer.outbox.open()
                 self._committer.outputs.append(writer)
-                self._jobs.start(writer.run())
+                writer.start()
 
-    async def close(self) -> None:
-        """Stop sending, and write the rest to the disk. Idempotent."""
-        await self._jobs.close()
+    async def _save(self) -> None:
+        """Write the rest to the disk."""
         for writer in self.writers.values():
             if writer in self._committer.outputs:
                 if writer.staged:
                     await self._committer.commit()
                 self._committer.remove_output(writer, complete=True)
-                await writer.close()
+                await writer.save()

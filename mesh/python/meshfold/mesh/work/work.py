@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final
 
 from meshfold.consensus import Candidate
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import MeshfoldError, TransportTimeout, WiringError
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import end_jobs, wait_for_event
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
+from meshfold.mesh.base.supervised import Supervised
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.rpc.election import MeshElectorate
@@ -32,13 +33,10 @@ from meshfold.mesh.work.term import Term
 
 __all__ = ("TaskStatus", "Work")
 
-_log = logging.getLogger("meshfold.mesh")
 
 #: Seconds between two reports: with partitions, which are placed by them, and with one task.
 PLACE_S: Final = 0.25
 REPORT_S: Final = 1.0
-
-State = Literal["starting", "ready", "failed", "closed"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +57,16 @@ class TaskStatus:
     counters: dict[str, int]
 
 
-class Work:
-    """Stateful work that this node has declared. Made by `Node.singleton` and `Node.partitioned`."""
+class Work(Supervised):
+    """Stateful work that this node has declared. Made by `Node.singleton` and `Node.partitioned`.
+
+    If it fails on this node, the other nodes continue.
+    """
 
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         durable: DurableRoutes,
         voters: VoterClient,
         electorate: MeshElectorate,
@@ -83,27 +85,32 @@ class Work:
         self._inputs = {route for spec in specs for route in spec.inputs} - inboxes
         self._outputs = {route for spec in specs for route in spec.outputs} - inboxes
         self._require_grants()
-        self._outboxes = Outputs(durable, self.name, self._outputs, options)
+        super().__init__(scope, self.name)
+        self._outboxes = Outputs(durable, self._scope, self.name, self._outputs, options)
+        self._taking_part = self._scope.child("taking part")
         self._roster = Roster(voters, runtime.name, [spec.name for spec in specs])
         self._wake = asyncio.Event()
-        self._settled = asyncio.Event()
         self._candidacies: dict[str, Candidacy] = {}
         for spec in specs:
             candidate = Candidate(spec.name.election, electorate, runtime.clock.physical, lease_s)
-            copy = LocalCopy(runtime, self._log, durable.committer.store, spec.name.journal)
-            self._candidacies[spec.name.task] = Candidacy(
-                runtime, self._log, spec, candidate, self._roster, self._outboxes, copy, self._wake.set
+            copy = LocalCopy(
+                runtime, self._taking_part, self._log, durable.committer.store, spec.name.journal
             )
-        self._campaigns: dict[str, asyncio.Task[None]] = {}
-        self._state: State = "starting"
-        self._error: Exception | None = None
-        self._jobs: list[asyncio.Task[None]] = []
-        runtime.loop.call_soon_threadsafe(self._start)
-
-    @property
-    def state(self) -> State:
-        """`starting`, `ready`, `failed` or `closed`. After a failure the other nodes continue, and `ready` raises the error."""
-        return self._state
+            self._candidacies[spec.name.task] = Candidacy(
+                runtime,
+                self._taking_part,
+                self._log,
+                spec,
+                candidate,
+                self._roster,
+                self._outboxes,
+                copy,
+                self._wake.set,
+            )
+        self._campaigns: dict[str, asyncio.Task[object]] = {}
+        self._taking_part.defer(self._withdraw)
+        self._taking_part.spawn_threadsafe("following the roster", self._take_part)
+        self._scope.defer(self._become_closed)
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -137,38 +144,14 @@ class Work:
 
     def close(self) -> Reply[None]:
         """Stop taking part. Other nodes take over without waiting for the leases to end. The state stays. Idempotent."""
-        return Reply(self._close(), self._runtime.loop)
+        return Reply(self._scope.close(), self._runtime.loop)
 
-    async def _wait_ready(self, timeout_s: float) -> Work:
-        try:
-            await asyncio.wait_for(self._settled.wait(), timeout_s)
-        except TimeoutError:
-            raise TransportTimeout(
-                f"{self.name} does not run after {timeout_s} s",
-                fix="; ".join(self._runtime.problems.lines()) or "see `meshfold status`",
-                subject=self.name,
-                timeout_s=timeout_s,
-            ) from None
-        if self._state != "ready":
-            raise self._error or WiringError(
-                f"{self.name} was closed", fix="declare it again", item=self.name
-            )
-        return self
+    def _why_not_ready(self) -> str:
+        return "; ".join(self._runtime.problems.lines()) or super()._why_not_ready()
 
-    async def _close(self) -> None:
-        self._settle("closed")
-        await end_jobs(self._jobs)
-        await self._withdraw()
-        await self._outboxes.close()
-        self._runtime.problems.clear(f"work {self.name}")
-
-    def _settle(self, state: State) -> None:
-        self._state = state
-        self._settled.set()
-
-    def _start(self) -> None:
-        if self._state == "starting":
-            self._jobs.append(self._runtime.loop.create_task(self._run()))
+    def _halt(self) -> None:
+        """Hand the tasks over. The outputs that they have committed are still sent."""
+        self._taking_part.close_soon()
 
     def _require_grants(self) -> None:
         require_work(self._runtime.book, self._runtime.identity, self.name, Action.OWN)
@@ -178,43 +161,28 @@ class Work:
         for route in self._outputs:
             self._runtime.require(Action.OWN, route)
 
-    async def _run(self) -> None:
-        try:
-            await self._take_part()
-        except Exception as error:  # noqa: BLE001 - `ready` raises it
-            _log.error("%s has failed on this node", self.name, exc_info=error)
-            self._runtime.problems.report(f"work {self.name}", f"{self.name} has failed: {error}")
-            self._error = error
-            self._settle("failed")
-            await self._withdraw()
-
     async def _take_part(self) -> None:
         declared = False
-        problems = self._runtime.problems
         while True:
             self._wake.clear()
-            for ended in (job for job in self._campaigns.values() if job.done() and not job.cancelled()):
-                ended.result()
             try:
                 self._require_grants()
                 if not declared:
                     await self._declare_routes()
                     await self._outboxes.open()
-                    for one in self._candidacies.values():
-                        await one.load()
+                    for candidacy in self._candidacies.values():
+                        await candidacy.load()
                     declared = True
                 await self._report(self._ttl_s)
                 self._follow_roster()
-                problems.clear(f"work {self.name}")
+                self._taking_part.clear("waiting")
             except MeshfoldError as error:
                 if not may_pass(error):
                     raise
-                problems.report(f"work {self.name}", f"{self.name} waits: {error}")
+                self._taking_part.report("waiting", f"{self.name} waits: {error}")
                 if not error.retryable:
                     await end_jobs(self._campaigns.values())
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._round_s):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, self._round_s)
 
     async def _declare_routes(self) -> None:
         for route in self._inputs:
@@ -229,23 +197,24 @@ class Work:
             await self._log.declare(route, "effectively_once", retention)
 
     async def _report(self, ttl_s: float) -> None:
-        await self._roster.exchange({task: one.report() for task, one in self._candidacies.items()}, ttl_s)
+        await self._roster.exchange(
+            {task: candidacy.report() for task, candidacy in self._candidacies.items()}, ttl_s
+        )
 
     def _follow_roster(self) -> None:
-        for task, one in self._candidacies.items():
+        for task, candidacy in self._candidacies.items():
             job = self._campaigns.get(task)
-            ours = self._roster.is_ours(one.spec.name)
+            ours = self._roster.is_ours(candidacy.spec.name)
             if ours and (job is None or job.cancelled()):
-                job = self._campaigns[task] = self._runtime.loop.create_task(one.run())
+                job = self._campaigns[task] = self._taking_part.spawn(f"task {task}", candidacy.run())
                 job.add_done_callback(lambda job: self._wake.set())
             elif not ours and job is not None and not job.cancelling() and self._roster.stable:
                 job.cancel()
-            if one.term is not None:
-                one.term.check_room()
+            if candidacy.term is not None:
+                candidacy.term.check_room()
         if self._state == "starting" and all(task.node for task in self.tasks()):
-            self._settle("ready")
+            self._become_ready()
 
     async def _withdraw(self) -> None:
-        await end_jobs(self._campaigns.values())
         with contextlib.suppress(MeshfoldError):
             await self._report(0.0)

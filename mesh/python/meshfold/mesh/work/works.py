@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from collections.abc import Sequence
 from typing import Any, Final
 
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.election import MeshElectorate
@@ -39,7 +40,12 @@ class Works:
     """Starts work, and closes it with the node."""
 
     def __init__(
-        self, runtime: Runtime, durable: DurableRoutes, voters: VoterClient, electorate: MeshElectorate
+        self,
+        runtime: Runtime,
+        scope: Scope,
+        durable: DurableRoutes,
+        voters: VoterClient,
+        electorate: MeshElectorate,
     ) -> None:
         self._runtime = runtime
         self._durable = durable
@@ -47,6 +53,8 @@ class Works:
         self._electorate = electorate
         self._lock = threading.Lock()
         self._works: dict[str, Work] = {}
+        self._scope = scope.child("work")
+        scope.defer(self._hand_over)
 
     def start(self, specs: Sequence[TaskSpec], lease_s: float, options: ShareOptions) -> Work:
         """Become a candidate for the tasks of a work. Raises as `Node.singleton`."""
@@ -60,7 +68,14 @@ class Works:
             if name in self._works:
                 raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
             self._works[name] = Work(
-                self._runtime, self._durable, self._voters, self._electorate, specs, lease_s, options
+                self._runtime,
+                self._scope,
+                self._durable,
+                self._voters,
+                self._electorate,
+                specs,
+                lease_s,
+                options,
             )
             return self._works[name]
 
@@ -81,6 +96,6 @@ class Works:
             for term in self.terms()
         ]
 
-    async def close(self) -> None:
-        """Hand all work over to other nodes."""
-        await asyncio.gather(*(work.close() for work in self._works.values() if work.state != "closed"))
+    async def _hand_over(self) -> None:
+        """Close all work at the same time, so that other nodes take it over soon."""
+        await all_of([work.close() for work in list(self._works.values())])

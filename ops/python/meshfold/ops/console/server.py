@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from typing import Final
 
 import uvicorn
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.node import Node
 from meshfold.ops.console.api import HEADERS, Api
 from meshfold.ops.console.feeds import feeds_of
@@ -50,7 +51,8 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
     :param on_link: gets the next link whenever one was used
     """
     logins = Logins()
-    survey = Survey(node)
+    scope = Scope("console")
+    survey = Survey(node, scope.child("survey"))
     host, port = listener.getsockname()[:2]
     prefix = f"http://{f'[{host}]' if ':' in host else host}:{port}/#/login/"
     api = Api(node, feeds_of(node, survey), logins, lambda: on_link(prefix + logins.token))
@@ -67,10 +69,8 @@ async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], No
         timeout_graceful_shutdown=STOP_S,
     )
     server = _Server(config)
-    serving = asyncio.create_task(server.serve([listener]))
-    try:
+    async with scope:
+        serving = scope.spawn("serving", server.serve([listener]))
+        scope.defer(lambda: asyncio.wait([serving]))
+        scope.defer(server.stop.set)
         yield prefix + logins.token
-    finally:
-        server.stop.set()
-        await serving
-        await survey.close()

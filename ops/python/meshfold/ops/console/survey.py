@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.member.authorization import administers
@@ -43,7 +43,8 @@ SLOW_S: Final = 1.0
 class Survey:
     """Keeps `parts` up to date: `mesh`, and `KIND/NODE` for each answer, with its time `at`. A part is replaced, never changed."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, scope: Scope) -> None:
+        self._scope = scope
         self.parts: dict[str, Any] = {}
         self._runtime = node.session.runtime
         self._requester = node.session.requester
@@ -97,13 +98,9 @@ class Survey:
             if "map" in self._shown and f"link/{name}" in self.parts:
                 yield ("link", name), SLOW_S
 
-    async def close(self) -> None:
-        """Cancel the open queries."""
-        await end_jobs(list(self._jobs.values()))
-
     def _start(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if key not in self._jobs:
-            self._jobs[key] = asyncio.create_task(self._run(key, work))
+            self._jobs[key] = self._scope.isolate(f"asking for {key[0]}", self._run(key, work))
             self._jobs[key].add_done_callback(lambda _: self._jobs.pop(key))
 
     async def _run(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core import Event, Route, route
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
@@ -79,10 +79,8 @@ async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
     for r in routes.values():
         node.read(r)
     await node.share(PRESSURE).ready(READY_S)
-    deriving = asyncio.create_task(derive_while_leading())
     tell("ready")
-    await stop.wait()
-    await end_jobs((deriving,))
+    await first_of(derive_while_leading(), stop.wait())
 
 
 def _refusal(node: Node, route: str, action: str, error: MeshfoldError) -> dict[str, str]:

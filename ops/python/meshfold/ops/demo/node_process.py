@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import Subtasks
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.transport.broker import guarded
 
@@ -41,7 +43,8 @@ class NodeProcess:
         self._log_path = folder / f"{name}.log"
         self._on_message = on_message
         self._process: asyncio.subprocess.Process | None = None
-        self._reader: asyncio.Task[None] | None = None
+        self._scope: Scope | None = None
+        self._reader: asyncio.Task[object] | None = None
         self.ready = asyncio.Event()
         self.identity: dict[str, Any] = {}
 
@@ -57,7 +60,8 @@ class NodeProcess:
                 env=self._environment,
                 process_group=0,
             )
-        self._reader = asyncio.create_task(self._read(self._process))
+        self._scope = self._scope or Scope(self.name)
+        self._reader = self._scope.spawn("reading its messages", self._read(self._process))
 
     async def _read(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdout is not None
@@ -86,12 +90,12 @@ class NodeProcess:
 
         :raises ConfigError: if the process ends before that, or takes too long, with the last line of its log
         """
-        ready = asyncio.create_task(self.ready.wait())
         assert self._reader is not None
-        await asyncio.wait({ready, self._reader}, timeout=READY_S, return_when=asyncio.FIRST_COMPLETED)
+        async with Subtasks() as subtasks:
+            ready = subtasks.start(self.ready.wait())
+            await asyncio.wait({ready, self._reader}, timeout=READY_S, return_when=asyncio.FIRST_COMPLETED)
         if self.ready.is_set():
             return
-        ready.cancel()
         what = "ended before it was ready" if self._reader.done() else f"is not ready after {READY_S:g} s"
         last = self._log_path.read_text(errors="replace").strip().splitlines()[-1:]
         raise ConfigError(": ".join([f"node {self.name} {what}", *last]), item=self.name)
@@ -110,5 +114,7 @@ class NodeProcess:
                 with contextlib.suppress(ProcessLookupError):
                     process.kill()
                 await process.wait()
-        if self._reader is not None:
-            await asyncio.gather(self._reader, return_exceptions=True)
+        if self._reader is not None and self._scope is not None:
+            await asyncio.wait([self._reader])
+            await self._scope.close()
+            self._scope = None

@@ -10,8 +10,9 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Iterable
+from functools import partial
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 
 __all__ = ("MessageCounter", "WireTap")
 
@@ -67,24 +68,25 @@ class WireTap:
         self.frames_seen = 0
         self.plaintext_found = 0
         self.control_found = 0
-        self._server: asyncio.Server | None = None
-        self._tasks = BackgroundTasks()
+        self._scope: Scope | None = None
         self.target_port = 0
 
     async def start(self, target_port: int) -> str:
         """Listen on a free port. Return the URL for the nodes."""
         self.target_port = target_port
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        return f"nats://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        scope = self._scope = Scope("wire tap")
+        server = await asyncio.start_server(partial(self._accept, scope.child("connections")), "127.0.0.1", 0)
+        scope.defer(server.close)
+        return f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, scope: Scope, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             up_reader, up_writer = await asyncio.open_connection("127.0.0.1", self.target_port)
         except OSError:
             writer.close()
             return
-        self._tasks.start(self._pass(reader, up_writer))
-        self._tasks.start(self._pass(up_reader, writer))
+        scope.isolate("passing on", self._pass(reader, up_writer))
+        scope.isolate("passing on", self._pass(up_reader, writer))
 
     async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         tail = b""
@@ -115,6 +117,5 @@ class WireTap:
 
     async def stop(self) -> None:
         """Close all connections."""
-        if self._server is not None:
-            self._server.close()
-        await self._tasks.close()
+        if self._scope is not None:
+            await self._scope.close()

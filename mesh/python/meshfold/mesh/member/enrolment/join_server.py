@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
 
-from meshfold.core.concurrency.tasks import BackgroundTasks
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NotLeader
 from meshfold.core.model.registry import Action
-from meshfold.core.ports import Message, Subscribed, Transport
+from meshfold.core.ports import Message, Transport
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold.mesh.member.enrolment.invites import Admission, Invite
@@ -95,24 +96,24 @@ class JoinServer:
         self._clock = clock
         self._url = url
         self._reject = reject
-        self._subscription: Subscribed | None = None
         self._answering = asyncio.Lock()
-        self._jobs = BackgroundTasks()
         #: requests that are worked on, by the id of their token
         self._open: Counter[bytes] = Counter()
 
-    async def start(self) -> None:
-        """Subscribe. The broker has confirmed the subscription on return."""
-        self._subscription = await self._transport.subscribe(self._subjects.every("e"), self._on_message)
+    async def start(self, scope: Scope) -> None:
+        """Answer until the scope closes. The broker has confirmed the subscription on return."""
+        on_message = partial(self._on_message, scope.child("requests"))
+        subscription = await self._transport.subscribe(self._subjects.every("e"), on_message)
+        scope.defer(subscription.close)
 
-    def _on_message(self, message: Message) -> None:
+    def _on_message(self, requests: Scope, message: Message) -> None:
         try:
             self._check(message)
         except FrameRejected as error:
             self._reject(error.reason, message.subject)
             return
         self._open[message.data[:16]] += 1
-        self._jobs.start(self._handle(message))
+        requests.isolate("answering a join request", self._handle(message))
 
     def _check(self, message: Message) -> None:
         """Return if a request may be worked on. The server lets each token's login use only its own subject.
@@ -127,7 +128,7 @@ class JoinServer:
             raise FrameRejected("address", "a join request of another token")
         if (
             len(message.data) > REQUEST_BYTES_MAX
-            or len(self._jobs) >= REQUESTS_MAX
+            or self._open.total() >= REQUESTS_MAX
             or self._open[token] >= REQUESTS_EACH_MAX
         ):
             raise FrameRejected("limit", "join requests")
@@ -247,9 +248,3 @@ class JoinServer:
             narrow_jwt=narrow,
         )
         return Admission(request.body, msgspec.msgpack.encode(document))
-
-    async def close(self) -> None:
-        """Stop answering."""
-        if self._subscription is not None:
-            await self._subscription.close()
-        await self._jobs.close()

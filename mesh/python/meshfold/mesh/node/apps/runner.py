@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
 from meshfold.core import Address, Route, Schema
+from meshfold.core.concurrency.scope import error_text
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.mesh.node import Node
@@ -49,8 +51,7 @@ def reader(routes: list[str]) -> App:
                         node.graph.flow.retain(r, history=HISTORY)
                         await node.read(r).ready(READY_S)
                         del missing[address]
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), CATALOG_S)
+            await wait_for_event(stop, CATALOG_S)
 
     return run
 
@@ -101,7 +102,7 @@ def run_app(node: Node, app: App) -> None:
 
     :param node: a node that is not connected yet, such as `Node.open("sensor")`
     :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has stopped. The mesh
-        then reports the node as silent
+        then reports that the node has failed
     """
     asyncio.run(run_node(node, app))
 
@@ -138,22 +139,12 @@ async def run_node(
                 await on_ready(node)
             heartbeats = node.session.heartbeats
             try:
-                await _run_app(app(node, stop), stop)
-            except Exception:
-                heartbeats.failed = True
+                await app(node, stop)
+            except Exception as error:
+                heartbeats.failure = heartbeats.failure or f"its app: {error_text(error)}"
                 raise
+            await stop.wait()
     except asyncio.CancelledError:
         if starting is None or not stop.is_set():
             raise
         starting.uncancel()
-
-
-async def _run_app(app: Awaitable[None], stop: asyncio.Event) -> None:
-    """Return when the app has ended and `stop` is set. Raises what the app raises."""
-    work = asyncio.ensure_future(app)
-    stopped = asyncio.ensure_future(stop.wait())
-    await asyncio.wait({work, stopped}, return_when=asyncio.FIRST_COMPLETED)
-    if work.done():
-        work.result()
-        await stopped
-    await work

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from typing import Any, Final
@@ -11,7 +10,7 @@ import msgspec
 
 from meshfold.consensus import RaftLog, Token
 from meshfold.core import Address
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError, WouldBlock
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX
@@ -81,7 +80,6 @@ class StoreHandlers:
         self._scrubber = Scrubber(runtime, self._keeper, self._stream)
         self.consumer_check = ConsumerCheck(runtime, log, self._catalog, self._stream)
         self._consumers: dict[bytes, set[str]] = {}
-        self._jobs: list[asyncio.Task[None]] = []
         handlers.answers("durable_declare", self.declare)
         handlers.answers("durable_follow", self.follow)
         handlers.answers("durable_chunk", self.chunk)
@@ -94,10 +92,18 @@ class StoreHandlers:
         handlers.answers("durable_purge", self.purge)
         handlers.answers("durable_store", self.store)
 
-    def start(self) -> None:
+    def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""
-        parts = (self._keeper, self._scrubber, self._revocations)
-        self._jobs = [self._runtime.loop.create_task(part.run()) for part in parts]
+
+        def on_failure(name: str, error: BaseException) -> None:
+            scope.report(name, f"{name} has failed: {error_text(error)}; see the log, and restart this voter")
+
+        scope.defer(self._keeper.leave)
+        self._revocations.start(scope)
+        # These read what any writer has stored. If that ended the node, one entry could end all voters, at each start.
+        reading = scope.child("stream", on_failure=on_failure)
+        reading.spawn("keeping durable routes", self._keeper.run())
+        reading.spawn("checking stored entries", self._scrubber.run())
 
     def on_policy(self) -> None:
         """Note the time of new revocations."""
@@ -400,12 +406,6 @@ class StoreHandlers:
             found["away"] = info.replicas_away
             found["size_bytes"] = info.state.size_bytes
         return found
-
-    async def close(self) -> None:
-        """Stop keeping the stream."""
-        if self._jobs:
-            await end_jobs(self._jobs)
-            await self._keeper.leave()
 
 
 def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:

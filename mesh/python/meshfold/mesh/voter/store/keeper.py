@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec import structs
 
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.entry_reader import EntryReader
@@ -129,9 +130,7 @@ class StreamKeeper:
             except MeshfoldError as error:
                 self._report(error)
             self._opened.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SETTLE_S):
-                    await self._opened.wait()
+            await wait_for_event(self._opened, SETTLE_S)
 
     def _report(self, error: MeshfoldError) -> None:
         if not isinstance(error, NotLeader):

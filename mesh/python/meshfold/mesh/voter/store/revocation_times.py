@@ -7,18 +7,14 @@ stored afterwards. So the leader saves the time in the control log. A leader tha
 from __future__ import annotations
 
 import asyncio
-from typing import Final
 
-from meshfold.core.errors import MeshfoldError, NotLeader
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.errors import NotLeader
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.mesh.voter.store.catalog import Catalog
 
 __all__ = ("RevocationTimes",)
-
-#: Seconds before saving is tried again.
-RETRY_S: Final = 1.0
-PROBLEM: Final = "times of revocations"
 
 
 class RevocationTimes:
@@ -45,20 +41,10 @@ class RevocationTimes:
             self.notice()
         return self._seen_ms.get(item)
 
-    async def run(self) -> None:
-        """Save what was noticed, until cancelled."""
-        while True:
-            await self._due.wait()
-            self._due.clear()
-            try:
-                await self.save()
-            except MeshfoldError as error:
-                if not isinstance(error, NotLeader):
-                    self._runtime.problems.report(PROBLEM, f"the time of a revocation is not saved: {error}")
-                await asyncio.sleep(RETRY_S)
-                self._due.set()
-            else:
-                self._runtime.problems.clear(PROBLEM)
+    def start(self, scope: Scope) -> None:
+        """Save what was noticed from now on."""
+        problem = "the time of a revocation is not saved"
+        scope.when("dating revocations", self._due, self.save, problem=problem, quiet=(NotLeader,))
 
     async def save(self) -> None:
         """If this voter leads, save the new times, and remove those that are not needed any more. Raises as `ControlLog.put`."""

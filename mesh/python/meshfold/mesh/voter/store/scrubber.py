@@ -11,6 +11,7 @@ import contextlib
 from bisect import bisect_left
 from typing import Final
 
+from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, StoreDamaged
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.store.entry_reader import EntryReader
@@ -51,9 +52,7 @@ class Scrubber:
         loop = self._runtime.loop
         all_at = loop.time() + EVERY_S
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(all_at):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, all_at - loop.time())
             self._wake.clear()
             due = self._due
             self._due = set()

@@ -13,7 +13,8 @@ from typing import Final, Generic, Self, TypeVar
 
 from meshfold._native import unpack_events
 from meshfold.core.concurrency.iteration import Wake
-from meshfold.core.concurrency.tasks import end_jobs, first_of
+from meshfold.core.concurrency.scope import Scope, error_text
+from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError, TransportClosed, WiringError
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.protocol.records import convert
@@ -46,27 +47,30 @@ class QueueConsumer(Generic[T]):
         settings: QueueSettings,
         who: MemberQuery,
         prefetch: int,
-        loop: asyncio.AbstractEventLoop,
+        scope: Scope,
     ) -> None:
         self._host = host
         self._settings = settings
         self._who = who
         self._prefetch = prefetch
-        self._loop = loop
+        self._loop = scope.loop
         self.group = who.group
         self.member = who.member
         #: whether `close` was called
         self.closed = False
-        self._settlements = Settlements(host, who, loop)
+        self._settlements = Settlements(host, who, scope.loop)
         self._changed = threading.Condition()
         self._arrived = Wake()
         self._demand = asyncio.Event()
         self._jobs: deque[Job[T]] = deque()
         self._waiting = self._skipped = 0
-        self._error: MeshfoldError | None = None
-        self._running: list[asyncio.Task[None]] = []
-        self._closing = asyncio.Lock()
-        loop.call_soon_threadsafe(lambda: self._running.append(loop.create_task(self._run())))
+        self._error: BaseException | None = None
+        #: until when closing waits for the queue, by the clock of the event loop
+        self._close_by_s = 0.0
+        self._scope = scope.child(f"consumer {who.member} of {who.queue}", on_failure=self._on_failure)
+        self._scope.defer(self._leave)
+        self._scope.child("jobs").spawn_threadsafe("leasing and settling", self._run)
+        self._scope.defer(self._flush)
 
     @property
     def counters(self) -> dict[str, int]:
@@ -98,7 +102,7 @@ class QueueConsumer(Generic[T]):
 
     def close(self) -> Reply[None]:
         """Send the outcomes so far, return the other jobs, and leave the group. Waits at most 5 s for the queue. Idempotent."""
-        return Reply(self._close(), self._loop)
+        return Reply(self._scope.close(), self._loop)
 
     def _take(self) -> Job[T] | None:
         with self._changed:
@@ -136,6 +140,11 @@ class QueueConsumer(Generic[T]):
             self._settlements.end(error)
             self._notify(error=error)
 
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        self._scope.report("failure", f"a consumer of {self._who.queue} has failed: {error_text(error)}")
+        self._settlements.end(error)
+        self._notify(error=error)
+
     async def _lease_all(self) -> None:
         who = self._who
         settings = self._settings
@@ -171,29 +180,27 @@ class QueueConsumer(Generic[T]):
                         await self._demand.wait()
                         self._demand.clear()
 
-    def _notify(self, *jobs: Job[T], error: MeshfoldError | None = None) -> None:
+    def _notify(self, *jobs: Job[T], error: BaseException | None = None) -> None:
         with self._changed:
             self._jobs.extend(jobs)
             self._error = self._error or error
             self._changed.notify_all()
         self._arrived()
 
-    async def _close(self) -> None:
-        async with self._closing:
-            if self.closed:
-                return
-            self.closed = True
-            self._notify(
-                error=WiringError("this consumer was closed", fix="make a new one", item=self.member)
-            )
-            # Without an answer, the queue notices by itself that the consumer is gone.
-            with contextlib.suppress(TimeoutError, MeshfoldError):
-                async with asyncio.timeout(CLOSE_S):
-                    await self._settlements.flush()
-                    await end_jobs(self._running)
-                    await self._host.ask("queue_leave", self._who)
-            await end_jobs(self._running)
-            self._settlements.end(TransportClosed("the consumer was closed", address="", because="closed"))
+    async def _flush(self) -> None:
+        self.closed = True
+        self._close_by_s = self._loop.time() + CLOSE_S
+        self._notify(error=WiringError("this consumer was closed", fix="make a new one", item=self.member))
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout_at(self._close_by_s):
+                await self._settlements.flush()
+
+    async def _leave(self) -> None:
+        self._settlements.end(TransportClosed("the consumer was closed", address="", because="closed"))
+        # Without an answer, the queue notices by itself that the consumer is gone.
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout_at(self._close_by_s):
+                await self._host.ask("queue_leave", self._who)
 
     def __iter__(self) -> Iterator[Job[T]]:
         try:

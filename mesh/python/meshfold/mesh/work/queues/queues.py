@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from meshfold.consensus import Electorate
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.requester import Requester
@@ -32,6 +33,7 @@ class Queues:
     def __init__(
         self,
         runtime: Runtime,
+        scope: Scope,
         requester: Requester,
         responder: Responder,
         electorate: Electorate,
@@ -41,6 +43,8 @@ class Queues:
         self._parts = (runtime, requester, responder, electorate, find)
         self._server = QueueServer(runtime, responder)
         self._queues: dict[str, WorkQueue[Any]] = {}
+        self._scope = scope.child("consumers")
+        scope.defer(self._close_all)
 
     def host_of(self, name: str) -> HostClient:
         """Return a connection to the host of a queue."""
@@ -59,9 +63,9 @@ class Queues:
         work = None if start is None else start([queue_spec(settings)])
         if work is not None:
             self._server.hosted[name] = work
-        self._queues[name] = WorkQueue(self._runtime, self.host_of(name), settings, work)
+        self._queues[name] = WorkQueue(self._runtime, self._scope, self.host_of(name), settings, work)
         return self._queues[name]
 
-    async def close(self) -> None:
+    async def _close_all(self) -> None:
         """Close all consumers, and hand the queues over to other nodes."""
-        await asyncio.gather(*(queue.close() for queue in self._queues.values() if not queue.closed))
+        await all_of([queue.close() for queue in list(self._queues.values()) if not queue.closed])

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from meshfold.core import Event
-from meshfold.core.errors import LeaseExpired, MeshfoldError, TransportTimeout, WiringError
+from meshfold.core.errors import LeaseExpired, TransportTimeout, WiringError
 from meshfold.mesh.base.reply import is_inside
 from meshfold.mesh.protocol.records import convert
 from meshfold.mesh.work.queues.host_client import HostClient
@@ -102,7 +102,7 @@ class Settlements:
         self._lock = threading.Lock()
         self._batches: deque[_Batch] = deque()
         self._wake = asyncio.Event()
-        self._error: MeshfoldError | None = None
+        self._error: BaseException | None = None
         #: outcomes that were committed, and outcomes that came too late
         self.committed = self.expired = 0
 
@@ -152,7 +152,7 @@ class Settlements:
         if self._batches:
             await asyncio.wrap_future(self._batches[-1].answer)
 
-    def end(self, error: MeshfoldError) -> None:
+    def end(self, error: BaseException) -> None:
         """Let all waiting and later outcomes fail."""
         with self._lock:
             self._error = self._error or error

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import threading
 from collections.abc import Iterable
 from typing import Final, Generic, TypeVar
 
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
@@ -32,9 +33,10 @@ class WorkQueue(Generic[T]):
     """A queue of jobs across nodes. Made by `Node.queue`."""
 
     def __init__(
-        self, runtime: Runtime, host: HostClient, settings: QueueSettings, work: Work | None
+        self, runtime: Runtime, scope: Scope, host: HostClient, settings: QueueSettings, work: Work | None
     ) -> None:
         self._runtime = runtime
+        self._scope = scope
         self._host = host
         self._settings = settings
         self._lock = threading.Lock()
@@ -75,7 +77,7 @@ class WorkQueue(Generic[T]):
                     fix="let several threads or tasks share a consumer",
                     item=self.name,
                 )
-            self._consumers.append(QueueConsumer(self._host, settings, who, prefetch, runtime.loop))
+            self._consumers.append(QueueConsumer(self._host, settings, who, prefetch, self._scope))
             return self._consumers[-1]
 
     def snapshot(self, timeout: float = 10.0) -> Reply[QueueSnapshot]:
@@ -106,6 +108,6 @@ class WorkQueue(Generic[T]):
     async def _close(self) -> None:
         with self._lock:
             self.closed = True
-        await asyncio.gather(*(one.close() for one in self._consumers))
+        await all_of([consumer.close() for consumer in self._consumers])
         if self.work is not None:
             await self.work.close()
