@@ -59,7 +59,10 @@ async def _retry(attempt: Callable[[], Awaitable[object]]) -> None:
             await attempt()
             return
         except MeshfoldError as error:
-            if not (isinstance(error, TRANSIENT) or "respond" in error.what) or time.monotonic() > end:
+            if (
+                not (isinstance(error, TRANSIENT) or error.fields.get("because") == "silent")
+                or time.monotonic() > end
+            ):
                 raise
             await asyncio.sleep(1.0)
 

@@ -39,7 +39,7 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
         done = await command(mesh, "grant", "issue", "gate", SECRET.text, *READING, "--json")
         assert done.code == 0, done.error
         listed = (await command(mesh, "grant", "ls", "--json")).document["grants"]
-        assert [row.subject for row in listed if row["id"] == done.document["id"]] == ["gate"]
+        assert [row["subject"] for row in listed if row["id"] == done.document["id"]] == ["gate"]
         assert bytes.fromhex(done.document["id"]) not in {
             one.hash for one in hub.session.runtime.book.grants_of(intruder.session.runtime.identity.tag)
         }

@@ -11,9 +11,10 @@ from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.policy import Signed
 from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
-from meshfold.mesh.voter.voter_admin import VoterAdmin, VoterListing, list_voters, recorded_member
+from meshfold.mesh.voter.voter_admin import VoterAdmin, list_voters, recorded_member
 from meshfold.security import Authority, Identity, PolicyRecord
 
 __all__ = ("Administration",)

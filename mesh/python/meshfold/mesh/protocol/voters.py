@@ -5,7 +5,7 @@ A `voter_state` is an encoded `VoterState`: signed voter lists, proposals and ce
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
 from meshfold.mesh.protocol.policy import Signed
@@ -25,7 +25,9 @@ __all__ = (
     "ListSignature",
     "Replica",
     "SetGrace",
+    "VoterListing",
     "VoterProgress",
+    "VoterRow",
 )
 
 
@@ -39,6 +41,30 @@ class Replica(Record, frozen=True):
     applied: Count | None
     leads: bool
     trouble: str
+
+
+class VoterRow(Record, frozen=True):
+    """A voter or learner, with what it says about itself."""
+
+    name: str
+    id: str
+    role: Literal["leader", "follower", "learner"]
+    responds: bool
+    #: the last entry of the control log that it has applied
+    applied: int | None
+    trouble: str
+    issuer_until_ms: int | None
+
+
+class VoterListing(Record, frozen=True):
+    """The voters of a mesh."""
+
+    #: of the signed voter list
+    number: int
+    leader: str | None
+    #: None if this node has no policy
+    grace_s: float | None
+    voters: list[VoterRow]
 
 
 class Appoint(Change, frozen=True):

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import NOTHING, Record
+from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.members import MEMBER, MEMBER_LIST, MEMBER_RETIRE, MemberName, WhichMember
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import (
@@ -22,40 +22,18 @@ from meshfold.mesh.protocol.voters import (
     Appoint,
     ChangeVoters,
     Replica,
+    VoterListing,
+    VoterRow,
 )
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold.security import Authority, Identity, IssuerCertificate
 from meshfold.security.voter_list import VOTERS_MAX, Voter, VoterList
 
-__all__ = ("VoterAdmin", "VoterListing", "VoterRow", "list_voters", "recorded_member")
+__all__ = ("VoterAdmin", "list_voters", "recorded_member")
 
 PAUSE_S: Final = 0.1
 PAUSE_S_MAX: Final = 1.0
-
-
-class VoterRow(Record, frozen=True):
-    """A voter or learner, with what it says about itself."""
-
-    name: str
-    id: str
-    role: Literal["leader", "follower", "learner"]
-    responds: bool
-    #: the last entry of the control log that it has applied
-    applied: int | None
-    trouble: str
-    issuer_until_ms: int | None
-
-
-class VoterListing(Record, frozen=True):
-    """The voters of a mesh."""
-
-    #: of the signed voter list
-    number: int
-    leader: str | None
-    #: None if this node has no policy
-    grace_s: float | None
-    voters: list[VoterRow]
 
 
 class _State(NamedTuple):
@@ -243,7 +221,9 @@ class VoterAdmin:
         member = await self._member(name)
         state = (await self._responding([*known.voters, member])).get(member.tag)
         if state is None:
-            raise ConfigError(f"{name} does not respond", fix="start it: meshfold node run", item=name)
+            raise ConfigError(
+                f"{name} does not respond", fix="start it: meshfold node run", item=name, because="silent"
+            )
         if known.number != number:
             raise NoQuorum("the voters have changed meanwhile", group=GROUP)
         voters = self._voters()
@@ -286,5 +266,6 @@ class VoterAdmin:
                 f"refused: only {len(states)} of the {len(voters)} future voters would respond, which is no majority",
                 fix=f"start {silent}, and wait until `meshfold status` lists them; or if a voter is lost, remove that one first",
                 item="voters",
+                because="silent",
             )
         return states

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from meshfold.mesh.protocol.voters import VOTER_GRACE, GracePeriod, SetGrace
+from meshfold.mesh.protocol.voters import VOTER_GRACE, GracePeriod, SetGrace, VoterListing
 from meshfold.ops.cli.ask_all import exit_code
 from meshfold.ops.cli.members import PassphraseFile, root_lock
 from meshfold.ops.cli.options import AsJson, Call, on_mesh
@@ -17,7 +17,7 @@ from meshfold.ops.cli.support import emit, parse_duration, say
 if TYPE_CHECKING:
     from meshfold.mesh import Node
     from meshfold.mesh.member.enrolment import RootLock
-    from meshfold.mesh.voter.voter_admin import VoterAdmin, VoterListing
+    from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.mesh.base.files import read_named
 
 __all__ = ("PolicyFile", "app", "read_policy")

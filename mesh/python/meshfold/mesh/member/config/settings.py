@@ -253,24 +253,28 @@ def _line_of(path: Path, key: str) -> int:
 
 
 def _convert(document: dict[str, Any], path: Path | None) -> Settings:
+    def refusal(key: str, what: str, fix: str) -> ConfigError:
+        place = f"{path}:{_line_of(path, key)}: " if path is not None else ""
+        return ConfigError(f"{place}{what}", fix=fix, item=key)
+
+    tables = (
+        (document, Settings),
+        (document.get("node"), NodeSettings),
+        (document.get("packs"), PackSettings),
+    )
+    for table, kind in tables:
+        known = list(kind.__struct_fields__)
+        for key in table if isinstance(table, dict) else ():
+            if key not in known:
+                raise refusal(key, f"unknown key {key!r}", _nearest(key, known))
     try:
         return msgspec.convert(document, Settings)
     except msgspec.ValidationError as error:
-        text = str(error)
-        unknown = re.search(r"unknown field `([^`]*)`", text)
-        if unknown:
-            table = NodeSettings if "$.node" in text else PackSettings if "$.packs" in text else Settings
-            known = [field.name for field in msgspec.structs.fields(table)]
-            what = f"unknown key {unknown[1]!r}"
-            fix = _nearest(unknown[1], known)
-            key = unknown[1]
-        else:
-            where = re.search(r"`\$\.(?:node\.|packs\.)?(\w+)", text)
-            key = where[1] if where else "node"
-            what = f"{key}: {text.partition(' - at')[0]}"
-            fix = "`meshfold schema` shows what goes where"
-        place = f"{path}:{_line_of(path, key)}: " if path is not None else ""
-        raise ConfigError(f"{place}{what}", fix=fix, item=key) from None
+        # msgspec names the place only in its message.
+        what, _, where = str(error).partition(" - at")
+        named = re.search(r"`\$\.(?:node\.|packs\.)?(\w+)", where)
+        key = named[1] if named else "node"
+        raise refusal(key, f"{key}: {what}", "`meshfold schema` shows what goes where") from None
 
 
 def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:

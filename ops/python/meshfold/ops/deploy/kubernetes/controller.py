@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import re
 import time
-from typing import Any, Final
+from typing import Final
 
+from meshfold.mesh.protocol.members import MemberRow, MemberRows
+from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
@@ -61,21 +63,23 @@ class Controller:
 
     def _retire_members(self, pod: VoterPod, pods: dict[str, list[str]]) -> bool:
         """Retire the members whose pods are gone. Return whether all others are alive."""
-        members = [one for one in pod.run("node", "ls")["nodes"] if not one["voter"]]
+        members = [row for row in pod.read(MemberRows, "node", "ls").nodes if not row.voter]
         now = time.monotonic()
         silent = 0
         gone = _former_voters(pod, members)
         for kind in [name for key, name in pod.entries.items() if key.startswith("kind.")]:
-            ours = [one for one in members if of_fleet(kind, one["name"])]
+            ours = [row for row in members if of_fleet(kind, row.name)]
             if not ours and kind not in pod.plan.workers:
                 pod.delete(f"kind.{kind}")
-            silent += sum(not one["alive"] for one in ours)
+            silent += sum(not row.alive for row in ours)
             gone |= gone_members(ours, len(pods.get(kind, ())))
         self._gone = {member: self._gone.get(member, now) for member in gone}
         for member, since in self._gone.items():
             if now - since >= GONE_S:
                 pod.run("node", "retire", member)
-                log.info("retired %s, because its pod is gone", pod.run("node", "rm", member)["name"])
+                log.info(
+                    "retired %s, because its pod is gone", pod.read(MemberRow, "node", "rm", member).name
+                )
         return not silent and not gone
 
 
@@ -84,14 +88,10 @@ def _wanted_voters(pod: VoterPod) -> list[str | None]:
 
 
 def _change_voters(pod: VoterPod) -> None:
-    voters = pod.run("voter", "ls")["voters"]
+    voters = pod.read(VoterListing, "voter", "ls").voters
     wanted = _wanted_voters(pod)
     # A learner is a voter that is still being added. Adding it again continues that.
-    responds = {
-        one["name"]: one["responds"]
-        for one in voters
-        if one["role"] != "learner" or one["name"] not in wanted
-    }
+    responds = {row.name: row.responds for row in voters if row.role != "learner" or row.name not in wanted}
     for verb, name in voter_changes(wanted, responds):
         for key in [key for key, node in pod.entries.items() if key.startswith("node.") and node == name]:
             if verb == "remove":
@@ -102,12 +102,12 @@ def _change_voters(pod: VoterPod) -> None:
         log.info("voter %s %s: done", verb, name)
 
 
-def _former_voters(pod: VoterPod, members: list[dict[str, Any]]) -> set[str]:
+def _former_voters(pod: VoterPod, members: list[MemberRow]) -> set[str]:
     """Return the ids of the silent members that ran in a voter's pod, and no longer have one."""
     wanted = _wanted_voters(pod)
     return {
-        one["id"]
-        for one in members
-        if None not in wanted and re.fullmatch(r"voter-\d(-[0-9a-f]+)?", one["name"])
-        if one["name"] not in wanted and not one["alive"]
+        row.id
+        for row in members
+        if None not in wanted and re.fullmatch(r"voter-\d(-[0-9a-f]+)?", row.name)
+        if row.name not in wanted and not row.alive
     }

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+from meshfold.mesh.protocol.members import InviteRow, MemberRow
 from meshfold.security.join import FLEET_SUFFIX_CHARS
 
 __all__ = ("TOKEN_DAYS", "Plan", "Worker", "gone_members", "is_due", "of_fleet", "voter_changes")
@@ -58,16 +59,16 @@ def of_fleet(fleet: str, name: str) -> bool:
     return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
 
 
-def gone_members(members: Collection[Mapping[str, Any]], pods: int) -> set[str]:
+def gone_members(members: Collection[MemberRow], pods: int) -> set[str]:
     """Return the ids of the members of one kind of workers that have no pod.
 
     While fewer members are alive than pods run, a silent member may be a pod that is cut off. Then the result is empty.
     """
-    silent = {one["id"] for one in members if not one["alive"]}
+    silent = {member.id for member in members if not member.alive}
     return silent if len(members) - len(silent) >= pods else set()
 
 
-def is_due(invite: Mapping[str, Any], now_ms: int) -> bool:
+def is_due(invite: InviteRow, now_ms: int) -> bool:
     """Whether half of a token's time or uses is over."""
-    left_days = (invite["expires_ms"] - now_ms) / 86_400_000
-    return bool(left_days < TOKEN_DAYS / 2 or invite["used"] * 2 >= invite["uses"])
+    left_days = (invite.expires_ms - now_ms) / 86_400_000
+    return left_days < TOKEN_DAYS / 2 or invite.used * 2 >= invite.uses

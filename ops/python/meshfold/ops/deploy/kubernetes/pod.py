@@ -7,7 +7,7 @@ import logging
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeVar
 
 import msgspec
 from meshfold.core.errors import ConfigError
@@ -17,6 +17,8 @@ from meshfold.ops.deploy.kubernetes.plan import Plan
 from meshfold.security import Identity
 
 __all__ = ("VoterPod", "log")
+
+T = TypeVar("T")
 
 log = logging.getLogger("meshfold.kubernetes")
 COMMAND_S: Final = 180.0
@@ -61,15 +63,22 @@ class VoterPod:
     def passphrase(self) -> bytes:
         """Return the passphrase of the root key. It is never written to the pod's files."""
         plan = self.plan
-        if found := api.read_secret(plan.root_secret).get(plan.root_entry):
-            return found.strip(b"\r\n")
+        if passphrase := api.read_secret(plan.root_secret).get(plan.root_entry):
+            return passphrase.strip(b"\r\n")
         raise ConfigError(
             f"the Secret {plan.root_secret} has no entry {plan.root_entry}",
             fix="put the passphrase of the root key there",
             item=plan.root_secret,
         )
 
-    def run(self, *arguments: str, root: bool = False) -> Any:
+    def read(self, kind: type[T], *arguments: str) -> T:
+        """Run a `meshfold` command, and return its JSON document as a `kind`."""
+        try:
+            return msgspec.convert(self.run(*arguments), kind)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"`meshfold {' '.join(arguments)}` printed something else: {error}") from None
+
+    def run(self, *arguments: str, root: bool = False) -> object:
         """Run a `meshfold` command as an operator would, and return its JSON document.
 
         :param root: give it the passphrase of the root key

@@ -5,11 +5,17 @@ from __future__ import annotations
 import time
 
 from meshfold.mesh.member.enrolment.invites import USES_MAX
+from meshfold.mesh.protocol.call import Record
+from meshfold.mesh.protocol.members import InviteList
 from meshfold.ops.deploy.kubernetes.plan import TOKEN_DAYS, is_due
 from meshfold.ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold.security.join import JoinToken
 
 __all__ = ("renew_tokens",)
+
+
+class _NewToken(Record, frozen=True):
+    token: str
 
 
 def renew_tokens(pod: VoterPod) -> None:
@@ -19,20 +25,20 @@ def renew_tokens(pod: VoterPod) -> None:
 
     :raises ConfigError: if a command or the Kubernetes API fails
     """
-    invites = {one["id"]: one for one in pod.run("invite", "--list")["invites"]}
+    invites = {row.id: row for row in pod.read(InviteList, "invite", "--list").invites}
     ids = {
         key: JoinToken.decode(text).id.hex() for key, text in pod.entries.items() if key.startswith("token.")
     }
     for key in ids.keys() - pod.plan.tokens():
-        for invite in [one for one in invites.values() if one["name"] == key.split(".")[1]]:
-            pod.run("invite", f"--withdraw={invites.pop(invite['id'])['id']}")
+        for invite in [row for row in invites.values() if row.name == key.split(".")[1]]:
+            pod.run("invite", f"--withdraw={invites.pop(invite.id).id}")
         pod.delete(key)
     for key in pod.plan.tokens():
-        present = invites.get(ids.get(key))
+        present = invites.get(ids.get(key, ""))
         if present is None or is_due(present, time.time_ns() // 1_000_000):
             _, name, *owners = key.split(".")
             options = (f"--uses={USES_MAX}", f"--for={TOKEN_DAYS}d", f"--nats={pod.plan.url}")
-            made = pod.run("invite", name, *options, *(f"--owner={owner}" for owner in owners))
+            made = pod.read(_NewToken, "invite", name, *options, *(f"--owner={owner}" for owner in owners))
             # The second entry stays until all members of this kind are retired.
-            pod.publish({key: made["token"]} | ({f"kind.{name}": name} if name in pod.plan.workers else {}))
+            pod.publish({key: made.token} | ({f"kind.{name}": name} if name in pod.plan.workers else {}))
             log.info("created a join token for %s", name)
