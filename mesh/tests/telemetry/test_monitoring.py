@@ -114,7 +114,7 @@ FIRES = [
 
 
 def test_every_alert_has_a_test_and_an_entry_in_the_handbook() -> None:
-    handbook = (FOLDER.parents[3] / "docs/operate/alerts.md").read_text()
+    handbook = (FOLDER.parents[2] / "docs/operate/alerts.md").read_text()
     names = {rule["alert"] for rule in ALERTS}
     assert (
         names == {f"Meshfold{name}" for name, _, _ in FIRES} == set(re.findall(r"Meshfold[A-Z]\w+", handbook))
