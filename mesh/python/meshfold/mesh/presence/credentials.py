@@ -344,10 +344,10 @@ class Credentials:
             and voters
             and voters != tuple(voter.raw for voter in runtime.voters)
         ):
-            admitted = [runtime.directory.admit(one) for one in voters]
-            if {one.node_pub for one in admitted} != {voter.node_pub for voter in runtime.voters}:
+            admitted = [runtime.directory.admit(renewed) for renewed in voters]
+            if {renewed.node_pub for renewed in admitted} != {voter.node_pub for voter in runtime.voters}:
                 raise FrameRejected("member", "other voters")
-            if voters == tuple(one.raw for one in admitted):
+            if voters == tuple(renewed.raw for renewed in admitted):
                 save.append(partial(store.save_voters, voters))
         return save
 
@@ -408,10 +408,10 @@ class Credentials:
 
     def _misses_copies(self) -> bool:
         """Whether a grant is from the issuer of a removed voter, and its copy has not arrived yet."""
-        former = {one.grant_pub for one in self._runtime.known_voters.former_issuers()}
+        former = {issuer.grant_pub for issuer in self._runtime.known_voters.former_issuers()}
         grants = self._runtime.book.grants_of(self._runtime.identity.tag)
-        lasting = [one.capabilities for one in grants if one.links[-1].issuer_pub not in former]
-        return any(one.capabilities not in lasting for one in grants)
+        lasting = [grant.capabilities for grant in grants if grant.links[-1].issuer_pub not in former]
+        return any(grant.capabilities not in lasting for grant in grants)
 
     async def _begin_taking_part(self) -> None:
         if not self._takes_part:

@@ -100,5 +100,5 @@ class MemberSubscriber:
     def _copied(self) -> Everyone:
         entries = self._list.entries.values()
         admit = self._runtime.directory.admit
-        living = [admit(one.identity) for one in entries if one.state == "alive"]
-        return Everyone(living, sorted(one.name for one in entries if one.state == "silent"))
+        living = [admit(entry.identity) for entry in entries if entry.state == "alive"]
+        return Everyone(living, sorted(entry.name for entry in entries if entry.state == "silent"))

@@ -70,7 +70,7 @@ class ClockCheck:
 
     @property
     def _others(self) -> list[Identity]:
-        return [one for one in self._known_voters.voters if one.tag != self._tag]
+        return [voter for voter in self._known_voters.voters if voter.tag != self._tag]
 
     async def answer(self, sender: Identity, request: Nothing) -> ClockReading:
         """Answer `clock`: the wall clock, and how far it is ahead of most others.
@@ -125,16 +125,16 @@ class ClockCheck:
         # A single voter whose clock is wrong refuses every heartbeat, so it has only the suspects to compare with.
         members = self._directory.present()
         others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
-        asked = {one.tag: one for one in (*others, *suspects.values())}
+        asked = {other.tag: other for other in (*others, *suspects.values())}
         base_ms = self._base_ms()
-        answers = await asyncio.gather(*(self._offset(one) for one in asked.values()))
-        found = {tag: offset for tag, offset in zip(asked, answers, strict=True) if offset is not None}
+        answers = await asyncio.gather(*(self._offset(other) for other in asked.values()))
+        offsets = {tag: offset for tag, offset in zip(asked, answers, strict=True) if offset is not None}
         self._compared_ms = base_ms
-        self.offsets = {one.name: found[one.tag] for one in others if one.tag in found}
+        self.offsets = {other.name: offsets[other.tag] for other in others if other.tag in offsets}
         self._differing = {
-            tag: _Differing(one.name, found[tag])
-            for tag, one in suspects.items()
-            if abs(found.get(tag, 0)) >= WARN_MS
+            tag: _Differing(other.name, offsets[tag])
+            for tag, other in suspects.items()
+            if abs(offsets.get(tag, 0)) >= WARN_MS
         }
         for tag in suspects.keys() - self._differing.keys():
             self._suspects.pop(tag, None)
@@ -178,9 +178,9 @@ class ClockCheck:
         if ours := self.problem():
             return [ours]
         return [
-            f"the clock of {one.name} is {offset_text(-one.offset_ms)} that of {self._name}: set it, best by NTP;"
+            f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"
             " until then what it publishes is refused"
-            for one in self._differing.values()
+            for other in self._differing.values()
         ]
 
     def problem(self) -> str:

@@ -66,8 +66,10 @@ class MeshElectorate:
     def campaigns(self) -> dict[str, float]:
         """The elections in which this node is a candidate, with the seconds since it last knew of a leader."""
         now_s = time.monotonic()
-        self._campaigns = {name: one for name, one in self._campaigns.items() if one.ends_s > now_s}
-        return {name: max(0.0, now_s - one.led_s) for name, one in self._campaigns.items()}
+        self._campaigns = {
+            name: campaign for name, campaign in self._campaigns.items() if campaign.ends_s > now_s
+        }
+        return {name: max(0.0, now_s - campaign.led_s) for name, campaign in self._campaigns.items()}
 
     def leads(self) -> list[str]:
         """The elections whose lease this node holds.
@@ -79,16 +81,16 @@ class MeshElectorate:
 
     def _forget_ended(self) -> None:
         now_ns = time.monotonic_ns()
-        self._leases = {token: one for token, one in self._leases.items() if one.valid(now_ns)}
+        self._leases = {token: holding for token, holding in self._leases.items() if holding.valid(now_ns)}
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
         """Ask for the lease once."""
         own = self._campaigns[name] = _Campaign(time.monotonic() - self.campaigns().get(name, 0.0))
         try:
-            found = await self._ask_for_lease(name, claim, lease_s)
-            if isinstance(found, Busy):
-                own.led_s = time.monotonic() + found.retry_ms / 1000
-            return found
+            outcome = await self._ask_for_lease(name, claim, lease_s)
+            if isinstance(outcome, Busy):
+                own.led_s = time.monotonic() + outcome.retry_ms / 1000
+            return outcome
         finally:
             own.ends_s = max(own.led_s, time.monotonic()) + CANDIDATE_S
 
@@ -229,11 +231,11 @@ class Election:
         first = True
         while True:
             try:
-                found = await self._electorate().current(self._name)
+                leader = await self._electorate().current(self._name)
             except (TransportTimeout, TransportClosed, NoQuorum, NotLeader):
-                found = None
-            if first or found != last:
+                leader = None
+            if first or leader != last:
                 first = False
-                last = found
-                yield found
+                last = leader
+                yield leader
             await asyncio.sleep(OBSERVE_S)

@@ -113,7 +113,7 @@ class Admissions:
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""
-        return tuple(one.raw for one in self._runtime.voters), self._runtime.known_voters.state()
+        return tuple(voter.raw for voter in self._runtime.voters), self._runtime.known_voters.state()
 
     async def put(self, sender: Identity, request: PutInvite) -> Nothing:
         """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""

@@ -74,14 +74,14 @@ class ContactHandlers:
         directory = self._runtime.directory
         ours = [use for use in self._bridges.uses() if use.address in owns]
         ours += [RouteUse("", address) for address in uses if address in self._bridges.outgoing]
-        found = {self._runtime.identity.tag: ours} if ours else {}
+        concerned = {self._runtime.identity.tag: ours} if ours else {}
         for address in uses:
             for tag in directory.owners(address):
-                found.setdefault(tag, []).append(RouteUse("", address))
+                concerned.setdefault(tag, []).append(RouteUse("", address))
         for address, form in product(sorted(owns), USES):
             for tag in directory.users(form, address):
-                found.setdefault(tag, []).append(RouteUse(form, address))
-        return found
+                concerned.setdefault(tag, []).append(RouteUse(form, address))
+        return concerned
 
     async def contacts(self, sender: Identity, query: FindContacts) -> ContactPage:
         """Answer `contacts`: the owners of what the sender uses, the users of what it owns, and their grants for that.
@@ -148,15 +148,15 @@ class ContactHandlers:
             require_action(runtime.book, sender, Action.META_READ, "see who is here")
 
     def _entries(self) -> dict[str, Entry]:
-        living = {one.tag.hex(): Entry("alive", identity=one.raw) for one in self._living()}
-        return living | {one.tag.hex(): Entry("silent", one.name) for one in self._silent()}
+        living = {node.tag.hex(): Entry("alive", identity=node.raw) for node in self._living()}
+        return living | {node.tag.hex(): Entry("silent", node.name) for node in self._silent()}
 
     def silent(self) -> list[str]:
         """The names of members that this voter does not hear any more, and that did not close and are not retired.
 
         A node with a wrong clock is not silent: it answers, though its heartbeats are refused. Neither is one with two copies.
         """
-        return [one.name for one in self._silent()]
+        return [node.name for node in self._silent()]
 
     def _silent(self) -> list[Identity]:
         runtime = self._runtime
@@ -167,10 +167,10 @@ class ContactHandlers:
             if not member.alive and not member.left
         ]
         return [
-            one
-            for one in (*heard, *self._expected.unheard())
-            if one is not None and not runtime.is_retired(one)
-            if not self._clock_check.answered(one.tag) and one.tag not in fenced
+            node
+            for node in (*heard, *self._expected.unheard())
+            if node is not None and not runtime.is_retired(node)
+            if not self._clock_check.answered(node.tag) and node.tag not in fenced
         ]
 
     def _find(self, request: FindMember) -> Identity | None:

@@ -180,9 +180,11 @@ class Control:
         The order begins after this voter, so that repeated calls reach every voter.
         """
         runtime = self._runtime
-        own = next((at for at, one in enumerate(runtime.voters) if runtime.is_ours(one)), 0)
-        others = [one for one in (*runtime.voters[own:], *runtime.voters[:own]) if not runtime.is_ours(one)]
-        others.sort(key=lambda one: not runtime.directory.alive(one.tag))
+        own = next((at for at, other in enumerate(runtime.voters) if runtime.is_ours(other)), 0)
+        others = [
+            other for other in (*runtime.voters[own:], *runtime.voters[:own]) if not runtime.is_ours(other)
+        ]
+        others.sort(key=lambda other: not runtime.directory.alive(other.tag))
         for voter in others:
             try:
                 await self.log.transfer(raft_id(voter.tag))

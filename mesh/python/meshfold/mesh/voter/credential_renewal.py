@@ -102,7 +102,7 @@ class CredentialRenewal:
 
         Expired ones are included: a node that was away for longer than its grants were valid gets them again.
         """
-        found = []
+        matching = []
         revoked = self._runtime.book.policy.revoked
         for key in self._log.state.snapshot(RENEWABLE):
             saved = self._log.state.values.get(f"{GRANTS}{key.removeprefix(RENEWABLE)}")
@@ -110,8 +110,8 @@ class CredentialRenewal:
             if saved is not None and node_pub in saved.value:
                 grant = logged_grant(saved.value)
                 if grant.subject_pub == node_pub and not is_revoked(grant, revoked):
-                    found.append(grant)
-        return found
+                    matching.append(grant)
+        return matching
 
     def is_renewable(self, grant: Grant, member: Identity) -> bool:
         """Whether a member that asks for keys shortly before the end of this grant gets a new one."""

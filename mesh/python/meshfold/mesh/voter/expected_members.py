@@ -41,7 +41,7 @@ class ExpectedMembers:
             return []
         runtime = self._runtime
         tags = self._tags().difference(runtime.directory.tags(), (runtime.identity.tag,))
-        return sorted(self._members(tags), key=lambda one: one.name)
+        return sorted(self._members(tags), key=lambda node: node.name)
 
     async def record(self) -> None:
         """At the leader: write who has appeared, stopped or was retired.
@@ -55,9 +55,9 @@ class ExpectedMembers:
             return
         directory = runtime.directory
         recorded = self._tags()
-        present = {one.tag for one in directory.present() if not one.name.startswith(OPERATOR)}
+        present = {node.tag for node in directory.present() if not node.name.startswith(OPERATOR)}
         silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
-        for tag in recorded - present - {one.tag for one in self._members(silent)}:
+        for tag in recorded - present - {node.tag for node in self._members(silent)}:
             await log.delete(PREFIX + tag.hex())
         for tag in present - recorded:
             await log.put(PREFIX + tag.hex(), b"")

@@ -35,10 +35,10 @@ def copies_of(log: RaftLog, hashes: set[bytes]) -> set[bytes]:
         {bytes.fromhex(key.removeprefix(COPIES)), logged_grant(saved.value).hash}
         for key, saved in log.state.snapshot(COPIES).items()
     ]
-    found = set(hashes)
-    while more := [pair for pair in pairs if len(pair & found) == 1]:
-        found.update(*more)
-    return found
+    copies = set(hashes)
+    while more := [pair for pair in pairs if len(pair & copies) == 1]:
+        copies.update(*more)
+    return copies
 
 
 class FormerIssuers:
@@ -103,7 +103,7 @@ class FormerIssuers:
         self._checked_s = now_s
         self._served_s = {
             name: max(counted.get(name, 0.0), logged.get(name, 0.0))
-            for name in (one.identity_pub.hex() for one in former)
+            for name in (certificate.identity_pub.hex() for certificate in former)
             if name in counted or name in logged or NEXT_KEY not in log.state.values
         }
 
@@ -123,12 +123,14 @@ class FormerIssuers:
             version = saved.version if saved is not None else 0
             await log.compare_and_set(SERVED_KEY, json.dumps(self._served_s).encode(), version)
         over = {name for name, seconds in self._served_s.items() if seconds >= HANDOVER_S}
-        due = [one for one in former if one.identity_pub.hex() in over]
+        due = [certificate for certificate in former if certificate.identity_pub.hex() in over]
         if not due:
             return
         await store.lead()
-        due = [one for one in due if not known.has_issuer(one.identity_pub)]
+        due = [certificate for certificate in due if not known.has_issuer(certificate.identity_pub)]
         for issuer in due:
             await self.copy_grants(issuer)
         # Until now the issuer could grant itself any key.
-        await store.rotate_all(frozenset(key for one in due for key in (one.identity_pub, one.grant_pub)))
+        await store.rotate_all(
+            frozenset(key for certificate in due for key in (certificate.identity_pub, certificate.grant_pub))
+        )

@@ -319,9 +319,9 @@ class GrantHandlers:
         grant = Grant.parse(saved.value)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
         replaced = [
-            one.hash
-            for one in self._renewal.renewable(grant.subject_pub)
-            if one.capabilities == grant.capabilities
+            other.hash
+            for other in self._renewal.renewable(grant.subject_pub)
+            if other.capabilities == grant.capabilities
         ]
         async with self.revoking:
             gone = copies_of(self._log, {grant.hash, *self._renewals(grant)})
@@ -333,19 +333,19 @@ class GrantHandlers:
 
     def _renewals(self, grant: Grant) -> list[bytes]:
         """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""
-        renewable = {one.hash for one in self._renewal.renewable(grant.subject_pub)}
+        renewable = {other.hash for other in self._renewal.renewable(grant.subject_pub)}
         holder = self._runtime.directory.lookup(grant.tag)
         default = holder is not None and is_default(grant, holder)
         if not default and grant.hash not in renewable:
             return []
         now_ms = self._runtime.clock.now_ms()
         return [
-            one.hash
-            for one in logged_grants(self._log, grant.subject_pub)
-            if one.capabilities == grant.capabilities
-            and one.hash != grant.hash
-            and now_ms <= one.not_after_ms + SKEW_MS
-            and (default or one.hash in renewable)
+            other.hash
+            for other in logged_grants(self._log, grant.subject_pub)
+            if other.capabilities == grant.capabilities
+            and other.hash != grant.hash
+            and now_ms <= other.not_after_ms + SKEW_MS
+            and (default or other.hash in renewable)
         ]
 
     # -- reading grants --

@@ -52,20 +52,22 @@ class InviteLog:
     def fleets_until_ms(self, now_ms: int) -> int | None:
         """When the first fleet that has an open token now is left without one; None if none has."""
         latest = {
-            one.token.name: one.token.expires_ms
-            for one in self.all(now_ms)
-            if one.token.fleet and not one.spent
+            invite.token.name: invite.token.expires_ms
+            for invite in self.all(now_ms)
+            if invite.token.fleet and not invite.spent
         }
         return min(latest.values(), default=None)
 
     def all(self, valid_ms: int = 0) -> list[Invite]:
         """Every invite that is not withdrawn, and has not expired by `valid_ms`, in the order of expiry."""
-        found = (
+        invites = (
             self.find(bytes.fromhex(key.removeprefix(INVITES)))
             for key, saved in self._log.state.snapshot(INVITES).items()
             if int.from_bytes(saved.value[:8], "big") >= valid_ms
         )
-        return sorted((one for one in found if one is not None), key=lambda one: one.token.expires_ms)
+        return sorted(
+            (invite for invite in invites if invite is not None), key=lambda invite: invite.token.expires_ms
+        )
 
     async def add(self, invite: Invite) -> None:
         """Add an invite and the uses that it names, unless the log knows the token."""

@@ -169,13 +169,13 @@ class LogHandlers:
         return ChangePage([LogChange(change.index, change.key, change.value) for change in changes], upto)
 
     def _page(self, prefix: str, after: int) -> tuple[list[Change], int]:
-        found, upto = self._log.state.changes(prefix, after, PAGE_ITEMS_MAX)
+        changes, upto = self._log.state.changes(prefix, after, PAGE_ITEMS_MAX)
         size = 0
-        for at, change in enumerate(found):
+        for at, change in enumerate(changes):
             size += len(change.key) + len(change.value or b"")
             if size > PAGE_BYTES_MAX and at > 0:
-                return found[:at], found[at - 1].index
-        return found, upto
+                return changes[:at], changes[at - 1].index
+        return changes, upto
 
     async def snapshot(self, sender: Identity, request: ReadSnapshot) -> SnapshotPage:
         """Answer `log_snapshot`: one page. All pages of one cursor have the state of one index."""

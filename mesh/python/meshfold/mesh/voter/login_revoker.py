@@ -142,8 +142,8 @@ class LoginRevoker:
         revoked = self._control.policy_store.record.revoked
         if revoked != self._authority.revocations_seen:
             holders = self._holders(revoked - self._authority.revocations_seen)
-            retired = [one for one in holders if one.node_pub in revoked]
-            until_s = {one: int(time.time()) for one in holders if one.node_pub not in revoked}
+            retired = [holder for holder in holders if holder.node_pub in revoked]
+            until_s = {holder: int(time.time()) for holder in holders if holder.node_pub not in revoked}
             await self._record(revoked, until_s, retired)
 
     async def _record(
@@ -151,16 +151,18 @@ class LoginRevoker:
     ) -> None:
         """Write revoked logins to the authority's folder and to the log. Those of nodes with grants left are spared for now."""
         now_s = int(time.time())
-        with_grants = frozenset(one.login_pub for one in until_s if self._runtime.book.grants_of(one.tag))
+        with_grants = frozenset(
+            holder.login_pub for holder in until_s if self._runtime.book.grants_of(holder.tag)
+        )
         self._spared = with_grants | (self._spared or frozenset())
         # With a clock that is ahead, logins that still hold would seem to have expired.
         ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
         await asyncio.to_thread(
             self._authority.revoke_logins,
             revoked,
-            {one.login_pub: seconds for one, seconds in until_s.items()},
+            {holder.login_pub: seconds for holder, seconds in until_s.items()},
             ended_s,
-            retired={one.login_pub: _ends_s(one, now_s) for one in retired},
+            retired={holder.login_pub: _ends_s(holder, now_s) for holder in retired},
             spare=self._spared,
         )
         self._pushed = False
@@ -175,9 +177,9 @@ class LoginRevoker:
 
     def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
         """The members that revocations concern: by their key, one of their grants, or a link above it."""
-        noted = [Identity.parse(one.value) for one in self._log.state.snapshot("member/").values()]
-        members = [self._runtime.directory.lookup(one.tag) or one for one in noted]
-        concerned = {one.tag for one in members if one.node_pub in fresh}
+        noted = [Identity.parse(entry.value) for entry in self._log.state.snapshot("member/").values()]
+        members = [self._runtime.directory.lookup(member.tag) or member for member in noted]
+        concerned = {member.tag for member in members if member.node_pub in fresh}
         for saved in self._log.state.snapshot("grant/").values():
             grant = Grant.parse(saved.value)
             # The grants of a former issuer have copies, so their holders lose nothing.
@@ -185,7 +187,7 @@ class LoginRevoker:
             if not copied and any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):
                 concerned.add(grant.tag)
         concerned.discard(self._runtime.identity.tag)
-        return [one for one in members if one.tag in concerned]
+        return [member for member in members if member.tag in concerned]
 
     async def _push(self) -> None:
         """Send the newest account to the servers.

@@ -105,23 +105,23 @@ class MemberHandlers:
         if holder is not None:
             return holder
         known = await self._control.members.all()
-        found = [one for one in known if one.name == which]
-        if len(found) != 1 and which:
-            found = [one for one in known if one.tag.hex().startswith(which)] or found
-        if len(found) == 1:
-            return found[0]
-        ids = ", ".join(one.tag.hex() for one in found)
+        matches = [member for member in known if member.name == which]
+        if len(matches) != 1 and which:
+            matches = [member for member in known if member.tag.hex().startswith(which)] or matches
+        if len(matches) == 1:
+            return matches[0]
+        ids = ", ".join(member.tag.hex() for member in matches)
         raise ConfigError(
-            f"{which!r} names {len(found)} members" + (f": {ids}" if ids else ""),
+            f"{which!r} names {len(matches)} members" + (f": {ids}" if ids else ""),
             fix="`meshfold node ls` lists them, with their ids",
             item=which,
         )
 
     async def _grants(self, identity: Identity) -> list[Grant]:
         saved = (await self._control.log.snapshot("grant/")).values()
-        grants = [Grant.parse(one.value) for one in saved]
+        grants = [Grant.parse(entry.value) for entry in saved]
         revoked = self._control.policy_store.record.revoked
-        return [one for one in grants if one.tag == identity.tag and one.hash not in revoked]
+        return [grant for grant in grants if grant.tag == identity.tag and grant.hash not in revoked]
 
     def _row(self, identity: Identity) -> MemberRow:
         runtime = self._runtime

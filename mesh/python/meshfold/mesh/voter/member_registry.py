@@ -60,7 +60,7 @@ class MemberRegistry:
     def is_recorded(self, identity: Identity) -> bool:
         """Whether the log has this very record: as the member's newest, or as the one before, which it may still use."""
         saved = (self._log.state.values.get(prefix + identity.tag.hex()) for prefix in (PREFIX, FORMER))
-        return any(one is not None and one.value == identity.raw for one in saved)
+        return any(entry is not None and entry.value == identity.raw for entry in saved)
 
     def _holds(self, identity: Identity, name: str) -> bool:
         ended = identity.not_after_ms < self._runtime.clock.now_ms()

@@ -34,7 +34,7 @@ def follows(old: PolicyRecord, new: PolicyRecord, ended: frozenset[bytes] = froz
     """Whether a record may replace another one: it keeps every revocation that has not ended, and lowers no epoch."""
     if new.rank <= old.rank or not old.revoked <= new.revoked | ended or new.suite != old.suite:
         return False
-    paths = {one.path for one in old.epochs.raises}
+    paths = {raised.path for raised in old.epochs.raises}
     return all(
         old.epochs.timeline(path)[-1][1] <= new.epochs.timeline(path)[-1][1]
         for path in paths
@@ -70,7 +70,7 @@ def ended_revocations(
 
 def paths_of(grant: Grant) -> list[Path]:
     """The nodes of the key tree whose keys a grant gives. None is below another one."""
-    paths = {path_of(one.pattern) for one in grant.capabilities if one.actions & KEYED}
+    paths = {path_of(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED}
     # The other site of a link has keys, even if the link has none.
     paths.update(map(path_of, carried([grant])))
     return topmost(paths)
@@ -84,7 +84,9 @@ def topmost(paths: Iterable[Path]) -> list[Path]:
 
 def loses_rights(ended: Grant, remaining: Sequence[Grant]) -> bool:
     """Whether a grant allowed an action that none of the holder's remaining grants allows on its whole pattern."""
-    return any(one.actions & ~_allowed(remaining, one.pattern) for one in ended.capabilities)
+    return any(
+        capability.actions & ~_allowed(remaining, capability.pattern) for capability in ended.capabilities
+    )
 
 
 def lost_paths(ended: Grant, remaining: Sequence[Grant]) -> list[Path]:
@@ -111,5 +113,7 @@ def _allowed(grants: Iterable[Grant], pattern: str) -> Action:
 def shreddable_below(epochs: Epochs, paths: Iterable[Path]) -> list[Path]:
     """The shreddable routes below these nodes. Their keys are not derived from the tree, so they change separately."""
     above = list(paths)
-    outside = {one.path for one in epochs.raises if one.shreddable}
-    return sorted(one for one in outside if any(one != path and one[: len(path)] == path for path in above))
+    outside = {raised.path for raised in epochs.raises if raised.shreddable}
+    return sorted(
+        inner for inner in outside if any(inner != path and inner[: len(path)] == path for path in above)
+    )

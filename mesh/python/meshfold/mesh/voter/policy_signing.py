@@ -82,8 +82,8 @@ class PolicySigning:
 
     def _others(self) -> list[Identity]:
         runtime = self._runtime
-        newest = [runtime.directory.lookup(one.tag) or one for one in runtime.voters]
-        return [one for one in newest if not runtime.is_ours(one)]
+        newest = [runtime.directory.lookup(voter.tag) or voter for voter in runtime.voters]
+        return [voter for voter in newest if not runtime.is_ours(voter)]
 
     # -- asking --
 
@@ -110,15 +110,17 @@ class PolicySigning:
         while pending and 2 * len(signatures) <= voters:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                found = "this voter stops" if task.cancelled() else task.result()
-                if isinstance(found, str):
-                    refusals.append(found)
-                elif isinstance(found, _Signature):
-                    signatures.append(found)
+                outcome = "this voter stops" if task.cancelled() else task.result()
+                if isinstance(outcome, str):
+                    refusals.append(outcome)
+                elif isinstance(outcome, _Signature):
+                    signatures.append(outcome)
                 else:
-                    floor = max(floor, found)
+                    floor = max(floor, outcome)
         if 2 * len(signatures) > voters:
-            return replace(record, signatures=tuple((one.tag, one.signature) for one in signatures)), floor
+            return replace(
+                record, signatures=tuple((signed.tag, signed.signature) for signed in signatures)
+            ), floor
         if floor >= record.rank:
             return None, floor
         raise NoQuorum(
@@ -248,16 +250,16 @@ class PolicySigning:
     def _check_commitments(self, known: PolicyRecord, record: PolicyRecord) -> None:
         """Return if this voter holds the keys that the new raises of the record commit to."""
         before = set(known.epochs.raises)
-        for one in record.epochs.raises:
-            if one in before or one.shredded:
+        for raised in record.epochs.raises:
+            if raised in before or raised.shredded:
                 continue
             try:
-                commit = self._tree.outside_commitments if one.shreddable else self._tree.commitments
-                held = commit(one.path, one.vector)
+                commit = self._tree.outside_commitments if raised.shreddable else self._tree.commitments
+                held = commit(raised.path, raised.vector)
             except KeyMissing:
-                raise FrameRejected("key", f"no key of {'.'.join(one.path) or '>'}") from None
-            if held != one.kc:
-                raise FrameRejected("commit", f"another key of {'.'.join(one.path) or '>'}")
+                raise FrameRejected("key", f"no key of {'.'.join(raised.path) or '>'}") from None
+            if held != raised.kc:
+                raise FrameRejected("commit", f"another key of {'.'.join(raised.path) or '>'}")
 
     async def _sign(self, record: PolicyRecord) -> _Signature | None:
         """Sign a record, unless this voter has signed another one of its rank, or a higher rank. The rank is on disk first."""

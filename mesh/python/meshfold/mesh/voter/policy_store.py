@@ -158,16 +158,16 @@ class PolicyStore:
 
     def erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs. Every voter does this when it gets the record. Blocks."""
-        for one in record.epochs.raises:
-            if one.shredded and self.tree.store.holds_outside("m", one.path, one.epoch):
-                self.tree.store.shred(one.path, one.epoch)
+        for raised in record.epochs.raises:
+            if raised.shredded and self.tree.store.holds_outside("m", raised.path, raised.epoch):
+                self.tree.store.shred(raised.path, raised.epoch)
 
     async def _remember(self) -> None:
         """Copy the raises of the record to the log, because the record drops those that no live frame needs."""
         saved = await self._log.snapshot(PAST_PREFIX)
-        for one in self.record.epochs.raises:
-            key = f"{PAST_PREFIX}{one.activate_ms:016d}/{'.'.join(one.path) or '>'}/{one.epoch}"
-            raw = one.encode()
+        for raised in self.record.epochs.raises:
+            key = f"{PAST_PREFIX}{raised.activate_ms:016d}/{'.'.join(raised.path) or '>'}/{raised.epoch}"
+            raw = raised.encode()
             if key not in saved or saved[key].value != raw:
                 await self._log.put(key, raw)
         saved = await self._log.snapshot(PAST_PREFIX)
@@ -240,12 +240,13 @@ class PolicyStore:
         """Raise nodes of the tree to their next epochs. The keys are generated first."""
         now_ms = self._runtime.clock.now_ms()
         made = {
-            one.path: one for one in (self._next(epochs, path, policy_epoch, activate_ms) for path in paths)
+            raised.path: raised
+            for raised in (self._next(epochs, path, policy_epoch, activate_ms) for path in paths)
         }
         try:
             return epochs.with_raises(tuple(made.values()), now_ms)
         except FrameRejected:
-            outside = [path for path, one in made.items() if one.shreddable]
+            outside = [path for path, raised in made.items() if raised.shreddable]
             if len(outside) == len(made):
                 raise
             # The record has no room for further nodes. A new epoch of the root covers them, and replaces all others.
@@ -262,7 +263,7 @@ class PolicyStore:
         return Raise(node, vector[-1], activate_ms, policy_epoch, kc, above=vector[:-1])
 
     def _next_outside(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> Raise:
-        known = [one.epoch for one in epochs.raises if one.shreddable and one.path == path]
+        known = [raised.epoch for raised in epochs.raises if raised.shreddable and raised.path == path]
         epoch = max(known, default=0) + 1
         self.tree.store.draw_outside(path, epoch)
         kc = self.tree.outside_commitments(path, (OUTSIDE,) * DEPTH + (epoch,))
@@ -334,7 +335,7 @@ class PolicyStore:
         gone = frozenset(items)
         paths: list[Path] = paths_of(grant) if grant is not None else [()]
         holder_left = grant is None or all(
-            one.hash in gone for one in self._runtime.book.grants_of(grant.tag)
+            held.hash in gone for held in self._runtime.book.grants_of(grant.tag)
         )
 
         def revoked(record: PolicyRecord) -> PolicyRecord:
@@ -375,8 +376,8 @@ class PolicyStore:
         def declared(record: PolicyRecord) -> PolicyRecord:
             if record.epochs.outside(address.tokens):
                 return record  # another query came first
-            one = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
-            return replace(record, epochs=record.epochs.with_raise(one, now_ms))
+            raised = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
+            return replace(record, epochs=record.epochs.with_raise(raised, now_ms))
 
         record = await self.change(declared)
         await self._announce([address.tokens], members=False)
@@ -385,9 +386,13 @@ class PolicyStore:
     def listed(self) -> list[Raise]:
         """The epochs of the record, and former ones that can still be shredded."""
         raises = self.record.epochs.raises
-        named = {(one.path, one.vector) for one in raises}
+        named = {(raised.path, raised.vector) for raised in raises}
         return [
-            *(one for one in self._past if one.shreddable and (one.path, one.vector) not in named),
+            *(
+                raised
+                for raised in self._past
+                if raised.shreddable and (raised.path, raised.vector) not in named
+            ),
             *raises,
         ]
 
@@ -396,7 +401,7 @@ class PolicyStore:
 
         :raises QueueFull: if its owner, or all owners together, have too many
         """
-        paths = {one.path for one in self.record.epochs.raises if one.shreddable}
+        paths = {raised.path for raised in self.record.epochs.raises if raised.shreddable}
         own = sum(path[2] == address.owner for path in paths)
         for whose, count, most in (
             (f"{address.owner} has", own, DECLARED_EACH_MAX),
@@ -422,7 +427,9 @@ class PolicyStore:
                 fix="declare the route with shreddable=True",
                 item=address.short,
             )
-        known = {one.epoch: one for one in self.listed() if one.shreddable and one.path == path}
+        known = {
+            raised.epoch: raised for raised in self.listed() if raised.shreddable and raised.path == path
+        }
         if epoch not in known:
             raise WiringError(f"{address.short} has no epoch {epoch}", item=address.short)
         if epoch == max(known):
@@ -469,7 +476,12 @@ class PolicyStore:
 
     def _concerned(self, grants: list[Grant], paths: list[Path]) -> bool:
         """Whether the holder of these grants needs a packet. A node with the key of an ancestor derives the new keys itself."""
-        held = [path_of(one.pattern) for grant in grants for one in grant.capabilities if one.actions & KEYED]
+        held = [
+            path_of(capability.pattern)
+            for grant in grants
+            for capability in grant.capabilities
+            if capability.actions & KEYED
+        ]
         for path in paths:
             outside = len(path) == DEPTH and self.record.epochs.outside(path)
             for own in held:

@@ -56,7 +56,9 @@ class RaftChannels:
             await self._requester.ask(voter, RAFT_CHANNEL, NOTHING, as_voter=True)
             if (channel := runtime.channels.to(voter.tag, runtime.clock.mono_ms())) is not None:
                 self._agreed[voter.tag] = channel
-        self._agreed = {tag: one for tag, one in self._agreed.items() if tag in runtime.known_voters.replicas}
+        self._agreed = {
+            tag: agreed for tag, agreed in self._agreed.items() if tag in runtime.known_voters.replicas
+        }
         await asyncio.sleep(PAUSE_S)
         self._asking.discard(voter.tag)
 

@@ -69,8 +69,8 @@ class RaftTransport:
         """The other voter or learner with this number."""
         runtime = self._runtime
         tag = number.to_bytes(8, "big")
-        found = runtime.known_voters.replicas.get(tag)
-        return None if found is None or runtime.is_ours(found) or runtime.is_retired(found) else found
+        replica = runtime.known_voters.replicas.get(tag)
+        return None if replica is None or runtime.is_ours(replica) or runtime.is_retired(replica) else replica
 
     def send(self, to: int, data: bytes) -> None:
         """Send a message soon. It may be lost."""

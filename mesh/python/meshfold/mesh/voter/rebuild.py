@@ -94,24 +94,24 @@ def rebuild(
     with contextlib.closing(own.store.restart_state) as files:
         files.acquire()
         state, term = _read(context.state_dir, own, known)
-        lost = [one for one in known.replicas.values() if one.tag != identity.tag]
-        found = Rebuilt(name, state.applied, tuple(one.name for one in lost))
+        lost = [voter for voter in known.replicas.values() if voter.tag != identity.tag]
+        rebuilt = Rebuilt(name, state.applied, tuple(voter.name for voter in lost))
         seen = _policies(state, own, newer_policy)
         if dry_run:
-            return found
+            return rebuilt
         if authority.due(now_ms):
             authority.renew(lock, now_ms)
         voter = Voter(identity, authority.issuer.certificate)
         voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
-        record = _policy(seen, own, tree, {one.node_pub for one in lost}, now_ms)
+        record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
         _rewrite(state, record, voters)
         # The original of a backup may have started again. With an incarnation in between, this copy is not taken for its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
         write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
         known.take(VoterState(voters.encode()))
         write_private(files.folder / VOTER_LIST_FILE, known.state().encode())
-    return found
+    return rebuilt
 
 
 def _no_voter(name: str) -> ConfigError:
@@ -141,7 +141,7 @@ def _policies(state: KeyValues, own: Enrolment, newer: bytes) -> list[PolicyReco
     raws = filter(None, (newer, state.values[POLICY_KEY].value, own.store.restart_state.policy()))
     with contextlib.suppress(FrameRejected):
         records = list(map(PolicyRecord.parse, raws))
-        if all(one.cluster == own.trust.cluster for one in records):
+        if all(record.cluster == own.trust.cluster for record in records):
             return records
     raise ConfigError(
         "the policy is damaged, or belongs to another mesh",
@@ -154,14 +154,14 @@ def _policy(
     seen: list[PolicyRecord], own: Enrolment, tree: KeyTree, lost: set[bytes], now_ms: int
 ) -> PolicyRecord:
     """The next policy."""
-    old = max(seen, key=lambda one: one.rank)
+    old = max(seen, key=lambda earlier: earlier.rank)
     epoch = old.policy_epoch + POLICIES_SKIPPED
     new = replace(
         old,
         voters=voters_hash((own.identity,)),
         policy_epoch=epoch,
         log_index=old.log_index + POLICIES_SKIPPED,
-        revoked=frozenset(lost).union(*(one.revoked for one in seen)),
+        revoked=frozenset(lost).union(*(earlier.revoked for earlier in seen)),
         epochs=_new_keys(tree, old.epochs, epoch, now_ms),
     )
     return replace(new, signatures=(new.sign(own.keys),))
@@ -175,15 +175,15 @@ def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> 
     skipped = root - max(
         (epoch for epoch in range(root - EPOCHS_SKIPPED + 1) if store.has_root(epoch)), default=0
     )
-    store.draw_members(max((one[0] for one in store.members()), default=0) + skipped, now_ms)
+    store.draw_members(max((members_key[0] for members_key in store.members()), default=0) + skipped, now_ms)
     store.draw_roots(root)
     raises = [Raise((), root, now_ms, policy_epoch, tree.commitments((), (root,)))]
     for path in shreddable_below(epochs, [()]):
-        one = Raise(
+        raised = Raise(
             path, epochs.timeline(path)[-1][1][-1] + EPOCHS_SKIPPED, now_ms, policy_epoch, shreddable=True
         )
-        store.draw_outside(path, one.epoch)
-        raises.append(replace(one, kc=tree.outside_commitments(path, one.vector)))
+        store.draw_outside(path, raised.epoch)
+        raises.append(replace(raised, kc=tree.outside_commitments(path, raised.vector)))
     return epochs.with_raises(raises, now_ms)
 
 

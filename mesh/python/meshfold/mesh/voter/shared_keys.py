@@ -33,9 +33,9 @@ def digest_of(name: str, key: bytes) -> bytes:
 def shredded_names(epochs: Epochs) -> frozenset[str]:
     """Names of the keys that were shredded. No voter has them any more."""
     return frozenset(
-        f"outside/{key_class}/{one.epoch}/{'.'.join(one.path)}"
-        for one in epochs.raises
-        if one.shredded
+        f"outside/{key_class}/{raised.epoch}/{'.'.join(raised.path)}"
+        for raised in epochs.raises
+        if raised.shredded
         for key_class in "mdx"
     )
 
@@ -51,8 +51,8 @@ class SharedKeys:
     def read(saved: Mapping[str, Versioned], epochs: Epochs) -> dict[str, bytes]:
         """The digests in a snapshot of the log by name, without those of shredded keys."""
         gone = shredded_names(epochs)
-        found = {key.removeprefix(PREFIX): one.value for key, one in saved.items()}
-        return {name: value for name, value in found.items() if name not in gone}
+        digests = {key.removeprefix(PREFIX): entry.value for key, entry in saved.items()}
+        return {name: value for name, value in digests.items() if name not in gone}
 
     def applied(self, epochs: Epochs) -> dict[str, bytes]:
         """The digests by name, as far as this voter has applied the log. The newest may be missing."""
@@ -69,7 +69,7 @@ class SharedKeys:
         while it replaced that key.
         """
         held = self.held()
-        epochs = [one[0] for one in self._store.members()]
+        epochs = [members_key[0] for members_key in self._store.members()]
         oldest = epochs[0] if len(epochs) >= MEMBERS_KEPT else 0
         return {
             name: value

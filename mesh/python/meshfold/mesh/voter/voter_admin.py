@@ -179,14 +179,14 @@ class VoterAdmin:
     def _voters(self) -> list[Voter]:
         if self._known.current is not None:
             return list(self._known.current.voters)
-        return [Voter(one, self._authority.issuer.certificate) for one in self._known.voters]
+        return [Voter(voter, self._authority.issuer.certificate) for voter in self._known.voters]
 
     def _propose(self, voters: list[Voter]) -> VoterList:
         known = self._known
         same = (
-            one
-            for one in known.proposals
-            if one.keys == frozenset(voter.identity.node_pub for voter in voters)
+            proposal
+            for proposal in known.proposals
+            if proposal.keys == frozenset(voter.identity.node_pub for voter in voters)
         )
         now_ms = self._runtime.clock.now_ms()
         return next(same, None) or VoterList.propose(
@@ -195,16 +195,16 @@ class VoterAdmin:
 
     async def _check_known(self, name: str) -> None:
         """Refuse a name that no member has or had, which is probably misspelled."""
-        if all(one.name != name for one in self._known.replicas.values()):
+        if all(voter.name != name for voter in self._known.replicas.values()):
             members = (await self._voter_client.ask(MEMBER_LIST, NOTHING)).nodes
             if all(row.name != name for row in members):
                 raise ConfigError(f"no voter named {name!r}", fix="`meshfold voter ls` lists them", item=name)
 
     async def _without(self, name: str) -> VoterList | None:
         await self._check_known(name)
-        if all(one.name != name for one in self._known.replicas.values()):
+        if all(voter.name != name for voter in self._known.replicas.values()):
             return None
-        rest = [one for one in self._voters() if one.identity.name != name]
+        rest = [voter for voter in self._voters() if voter.identity.name != name]
         if not rest:
             raise ConfigError(f"{name} is the only voter", fix="add another one first", item=name)
         proposal = self._propose(rest)
@@ -213,7 +213,7 @@ class VoterAdmin:
 
     async def _with(self, name: str) -> VoterList | None:
         known = self._known
-        if any(one.name == name for one in known.voters):
+        if any(voter.name == name for voter in known.voters):
             return None
         if len(known.voters) >= VOTERS_MAX:
             raise ConfigError(f"a mesh has at most {VOTERS_MAX} voters", fix="remove one first", item=name)
@@ -228,10 +228,10 @@ class VoterAdmin:
             raise NoQuorum("the voters have changed meanwhile", group=GROUP)
         voters = self._voters()
         held = state.certificate
-        for one in (*voters, *(voter for proposal in known.proposals for voter in proposal.voters)):
-            if held is not None and one.certificate.identity_pub == held.identity_pub:
+        for listed in (*voters, *(voter for proposal in known.proposals for voter in proposal.voters)):
+            if held is not None and listed.certificate.identity_pub == held.identity_pub:
                 # It is a learner already, or runs from the folder of a voter.
-                return self._propose([*voters, Voter(member, one.certificate)])
+                return self._propose([*voters, Voter(member, listed.certificate)])
         return await self._appoint(voters, member)
 
     async def _appoint(self, voters: list[Voter], member: Identity) -> VoterList:
@@ -261,7 +261,7 @@ class VoterAdmin:
         """
         states = await _states(self._runtime, self._requester, voters)
         if 2 * len(states) <= len(voters):
-            silent = ", ".join(one.name for one in voters if one.tag not in states)
+            silent = ", ".join(voter.name for voter in voters if voter.tag not in states)
             raise ConfigError(
                 f"refused: only {len(states)} of the {len(voters)} future voters would respond, which is no majority",
                 fix=f"start {silent}, and wait until `meshfold status` lists them; or if a voter is lost, remove that one first",

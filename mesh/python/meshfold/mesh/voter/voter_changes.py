@@ -57,7 +57,7 @@ APPLY_S: Final = 1.0
 
 
 def _ids(voters: Iterable[Identity]) -> list[int]:
-    return [raft_id(one.tag) for one in voters]
+    return [raft_id(voter.tag) for voter in voters]
 
 
 def _not_yet(why: str) -> NoQuorum:
@@ -109,7 +109,7 @@ class VoterChanges:
 
     def _check(self, proposal: VoterList) -> None:
         proposal.verify(self._runtime.directory.trust)
-        now = {one.node_pub for one in self._known.voters}
+        now = {voter.node_pub for voter in self._known.voters}
         if set(proposal.previous) != now or len(proposal.keys ^ now) > 1:
             raise ConfigError("the voters change by one at a time", fix="use `meshfold voter`", item="voters")
 
@@ -123,10 +123,10 @@ class VoterChanges:
         known.take(VoterState(proposals=(proposal.encode(),)))
         await self._voter_list.save()
         await self._voter_list.publish()
-        added = [one for one in proposal.identities if one.tag not in known.by_tag]
+        added = [voter for voter in proposal.identities if voter.tag not in known.by_tag]
         await self._set_members(log, known.voters, added)
         ready = [voter for voter, _ in await self._ask_each(proposal.identities, VOTER_READY)]
-        if any(one not in ready for one in added):
+        if any(voter not in ready for voter in added):
             return f"{added[0].name} does not have the log and the keys yet"
         if 2 * len(ready) <= len(proposal.voters):
             return f"only {len(ready)} of the {len(proposal.voters)} new voters are ready"

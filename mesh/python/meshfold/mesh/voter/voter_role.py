@@ -174,7 +174,7 @@ class VoterRole:
         proposal = VoterList.parse(request.proposal)
         proposal.verify(runtime.directory.trust)
         files = request.files
-        named = [one.certificate.raw for one in proposal.voters if runtime.is_ours(one.identity)]
+        named = [voter.certificate.raw for voter in proposal.voters if runtime.is_ours(voter.identity)]
         async with self._changing:
             if (
                 named != [files.get("issuer/certificate")]

@@ -77,8 +77,8 @@ class Roster:
             self._rounds = 1
         self._reports = reports
         for report in reports.values():
-            for task, one in report.items():
-                self.highest[task] = max(self.highest[task], one.commit)
+            for task, reported in report.items():
+                self.highest[task] = max(self.highest[task], reported.commit)
 
     @property
     def stable(self) -> bool:
@@ -91,7 +91,7 @@ class Roster:
             return True
         # A journal that has lost commits is repaired by the node that has them in memory.
         reports = {node: report[name.task] for node, report in self._reports.items()}
-        behind = any(one.behind for one in reports.values())
+        behind = any(reported.behind for reported in reports.values())
         return behind and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
 
     def holder(self, task: str) -> tuple[str, TaskReport] | None:

@@ -220,22 +220,24 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
         "open-bytes": CaveatKind.OPEN_BYTES,
         "since-ms": CaveatKind.SINCE_MS,
     }
-    found = []
+    caveats = []
     for text in texts:
         name, _, value = text.partition("=")
         try:
             kind = kinds[name]
-            values = tuple(int(one) for one in (value.split("..") if kind is CaveatKind.EPOCHS else [value]))
-            found.append(Caveat(kind, values))
-            encode_caveats((found[-1],))
+            values = tuple(
+                int(number) for number in (value.split("..") if kind is CaveatKind.EPOCHS else [value])
+            )
+            caveats.append(Caveat(kind, values))
+            encode_caveats((caveats[-1],))
         except (KeyError, ValueError, FrameRejected):
             raise ConfigError(
                 f"{text!r} is not a caveat",
                 fix="events/s=N, bytes/s=N, open-bytes=N or epochs=A..B",
                 item="--caveat",
             ) from None
-    ordered = tuple(sorted(found, key=lambda one: one.kind))
-    if len({one.kind for one in ordered}) != len(ordered):
+    ordered = tuple(sorted(caveats, key=lambda caveat: caveat.kind))
+    if len({caveat.kind for caveat in ordered}) != len(ordered):
         raise ConfigError("a kind of caveat is repeated", item="--caveat")
     return ordered
 
@@ -352,5 +354,5 @@ def explain(
 
     asked = {"route": address, "action": action, "who": node_name}
     document = call.run(lambda node: node.session.voter_client.ask("explain", asked, 10.0))
-    call.emit(document, lambda found: [f"{found['decision']}: {found['because']}"])
+    call.emit(document, lambda answer: [f"{answer['decision']}: {answer['because']}"])
     raise typer.Exit(0 if document["decision"] == "allowed" else 1)

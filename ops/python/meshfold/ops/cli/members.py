@@ -126,7 +126,7 @@ def init(
         "mesh": mesh,
         "node": made.voters[0].name,
         "id": made.voters[0].tag.hex(),
-        "voters": [{"name": one.name, "id": one.tag.hex()} for one in made.voters],
+        "voters": [{"name": made_voter.name, "id": made_voter.tag.hex()} for made_voter in made.voters],
         "carry": [str(path) for path in made.voter_folders],
         "fingerprint": made.fingerprint,
         "dir": str(folder),
@@ -135,9 +135,9 @@ def init(
     emit(
         document,
         as_json=as_json,
-        lines=lambda found: [
+        lines=lambda shown: [
             f"mesh {mesh} in {folder}; authority {made.fingerprint[:16]}",
-            f"start a server:  nats-server -c {found['server_config']}"
+            f"start a server:  nats-server -c {shown['server_config']}"
             if "," not in (nats or "")
             else f"configure the servers: meshfold service nats-config --dir {folder} --out nats.conf",
             f"start the voter: meshfold node run --dir {folder}",
@@ -171,7 +171,7 @@ def renew(
     emit(
         {"not_after_ms": until_ms},
         as_json=as_json,
-        lines=lambda found: [f"the issuer's certificate holds until {time.ctime(until_ms / 1000)}"],
+        lines=lambda shown: [f"the issuer's certificate holds until {time.ctime(until_ms / 1000)}"],
     )
 
 
@@ -296,7 +296,7 @@ def invite(
         expires_ms=now_ms + int(parse_duration(for_, "--for") * 1000),
         site=chosen.site,
         uses=uses,
-        owners=tuple(_check_invited(one, 1, operator=False) for one in owner or ()),
+        owners=tuple(_check_invited(owned, 1, operator=False) for owned in owner or ()),
     )
     _ask_several(chosen, lambda node: node.query(INVITE_PUT, invites.offer(token.id)))
     document = {
@@ -309,7 +309,7 @@ def invite(
     if out is not None:
         with as_config_error("write the token"):
             write_private(out, token.encode().encode() + b"\n")
-        emit(document, as_json=as_json, lines=lambda found: [f"token of {name} in {out}"])
+        emit(document, as_json=as_json, lines=lambda shown: [f"token of {name} in {out}"])
         return
     emit({**document, "token": token.encode()}, as_json=as_json, lines=lambda _: [token.encode()])
 
@@ -360,8 +360,8 @@ def join(
     emit(
         {"mesh": joined.file.mesh, "node": identity.name, "id": identity.tag.hex(), "dir": str(joined.path)},
         as_json=as_json,
-        lines=lambda found: [
-            f"{found['node']} joined {found['mesh']}; run it: meshfold node run --dir {folder}"
+        lines=lambda shown: [
+            f"{shown['node']} joined {shown['mesh']}; run it: meshfold node run --dir {folder}"
         ],
     )
 

@@ -205,7 +205,7 @@ def rebuild(
     check_links(folder)
     context, _ = find_mesh(None, None, {"dir": str(folder)})
     name = name or context.member or Identity.parse(context.voters[0]).name
-    found = rebuilding.rebuild(
+    rebuilt = rebuilding.rebuild(
         context,
         name,
         _lock(folder, passphrase_file, key_file),
@@ -213,11 +213,11 @@ def rebuild(
         dry_run=not yes,
     )
     emit(
-        {**dataclasses.asdict(found), "rebuilt": yes, "may_be_lost": rebuilding.MAY_BE_LOST},
+        {**dataclasses.asdict(rebuilt), "rebuilt": yes, "may_be_lost": rebuilding.MAY_BE_LOST},
         as_json=as_json,
         lines=lambda _: [
-            f"{name} {'is' if yes else 'would be'} the only voter; retired: {', '.join(found.retired) or 'nobody'}",
-            f"its log ends at entry {found.last_index}. What was decided later may be lost:",
+            f"{name} {'is' if yes else 'would be'} the only voter; retired: {', '.join(rebuilt.retired) or 'nobody'}",
+            f"its log ends at entry {rebuilt.last_index}. What was decided later may be lost:",
             *(f"- {line}" for line in rebuilding.MAY_BE_LOST),
             f"start it: meshfold node run --dir {folder}"
             if yes

@@ -56,7 +56,7 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
 
     def admission(self, body: bytes) -> Admission | None:
         """The admission of the request with this body, if it used the token."""
-        return next((one for one in self.admissions if one.body == body), None)
+        return next((admission for admission in self.admissions if admission.body == body), None)
 
     @property
     def spent(self) -> bool:
@@ -170,11 +170,11 @@ class Invites:
 
         :raises ConfigError: if no token matches, or several do
         """
-        found = named(self.all(), beginning)
-        path = self._folder / found.token.id.hex()
+        invite = named(self.all(), beginning)
+        path = self._folder / invite.token.id.hex()
         write_private(path.with_suffix(WITHDRAWN), path.read_bytes())
         path.unlink(missing_ok=True)
-        return found
+        return invite
 
     def offer(self, token_id: bytes) -> PutInvite:
         """Return the request that gives a token to the other voters."""
@@ -189,16 +189,18 @@ class Invites:
     def _prune(self, now_ms: int) -> None:
         """Delete tokens that expired long ago."""
         for path in list(self._folder.iterdir()):
-            one = self._read(path) if path.suffix in ("", WITHDRAWN) else None
-            if one is not None and one.token.expires_ms + KEPT_MS < now_ms:
+            invite = self._read(path) if path.suffix in ("", WITHDRAWN) else None
+            if invite is not None and invite.token.expires_ms + KEPT_MS < now_ms:
                 path.unlink(missing_ok=True)
 
     def all(self) -> list[Invite]:
         """Every invite, in the order of expiry."""
-        found = [
+        invites = [
             self.find(bytes.fromhex(path.name)) for path in self._folder.iterdir() if len(path.name) == 32
         ]
-        return sorted((one for one in found if one is not None), key=lambda one: one.token.expires_ms)
+        return sorted(
+            (invite for invite in invites if invite is not None), key=lambda invite: invite.token.expires_ms
+        )
 
 
 def named(invites: list[Invite], beginning: str) -> Invite:
@@ -206,14 +208,14 @@ def named(invites: list[Invite], beginning: str) -> Invite:
 
     :raises ConfigError: if no token matches, or several do
     """
-    found = [one for one in invites if one.token.id.hex().startswith(beginning)]
-    if len(found) != 1 or not beginning:
+    matches = [invite for invite in invites if invite.token.id.hex().startswith(beginning)]
+    if len(matches) != 1 or not beginning:
         raise ConfigError(
-            f"{beginning!r} names {len(found)} tokens",
+            f"{beginning!r} names {len(matches)} tokens",
             fix="`meshfold invite --list` shows them",
             item="--withdraw",
         )
-    return found[0]
+    return matches[0]
 
 
 def describe(invite: Invite, now_ms: int) -> InviteRow:
