@@ -25,6 +25,8 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.store import DURABLE_STORE
 from meshfold.mesh.transport.broker.server import EmbeddedServer
 from meshfold.security import Capability
 
@@ -66,7 +68,7 @@ def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
 
 
 async def _leader(hub: Node) -> str:
-    stream = (await hub.query("durable_store", node=hub.name))["stream"]
+    stream = (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
     info = await hub.transport.request(f"$JS.API.STREAM.INFO.{stream}", b"", timeout_s=WAIT_S)
     return str(json.loads(info.data)["cluster"]["leader"])
 
@@ -78,7 +80,7 @@ async def _first_write(hub: Node) -> float:
 
     async def write() -> None:
         with contextlib.suppress(MeshfoldError):
-            await hub.session.durable.log.jetstream.request(subject, b"probe", 1.0)
+            await hub.session.durable.log.jetstream.request(subject, b"probe", object, 1.0)
             accepted.append(time.monotonic())
 
     async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as writes:

@@ -7,7 +7,6 @@ import filecmp
 import os
 import random
 from pathlib import Path
-from typing import Any
 
 import pytest
 from meshfold.core import Event, Route, Schema, route
@@ -28,10 +27,12 @@ from meshfold.core.payloads.sources import chunk_of
 from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.keys import KEY_SHRED, ShredKey
-from meshfold.mesh.protocol.live import ChunkQuery
-from meshfold.mesh.store.messages import chunk_id
+from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
+from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, Purge, chunk_id
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
+from store_faults import state_of
 from storing import restart_server
 from waiting import WAIT_S, until
 
@@ -161,11 +162,10 @@ async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, 
         index = chunk_of(DATA[::-1], INDEX)
         more = False
 
-        async def lie(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-            data = index if args["number"] == INDEX else chunk_of(DATA[::-1], args["number"])
-            return {"data": data, "more": more}
+        async def lie(sender: Identity, query: ChunkQuery) -> ChunkPart:
+            return ChunkPart(index if query.number == INDEX else chunk_of(DATA[::-1], query.number), more)
 
-        edge.session.responder.answers("payload", lie)
+        edge.session.responder.serve(PAYLOAD, lie)
         with pytest.raises(PayloadDamaged, match="the index"):
             await hub.graph.payloads.aopen(event)
         index = edge.graph.payloads.chunks(SCANS, event.payload_reference or "")(INDEX)
@@ -192,9 +192,9 @@ async def test_the_owner_checks_the_grant(
         edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA))
         event = await arrived(edge, hub, SCANS)
         assert (await hub.graph.payloads.aopen(event)).data == DATA
-        args: dict[str, Any] = {"route": SCANS.address, "reference": event.payload_reference}
+        query = ChunkQuery(SCANS.address, event.payload_reference or "", 0, 0)
         with pytest.raises(error):
-            await outsider.query("payload", node="edge", timeout=WAIT_S, number=0, offset=0, **args)
+            await outsider.query(PAYLOAD, query, node="edge", timeout=WAIT_S)
 
 
 @pytest.mark.slow
@@ -215,17 +215,17 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(SCANS, grace=120.0).ready(WAIT_S)
         event = edge.graph.payloads.publish_file(SCANS, file)
-        query = {"route": SCANS.address, "reference": event.payload_reference, "number": INDEX, "offset": 0}
+        query = ChunkQuery(SCANS.address, event.payload_reference or "", INDEX, 0)
         owner = edge.session.runtime.identity
         ask = hub.session.requester.ask
-        assert await ask(owner, "payload", query, WAIT_S)
+        assert (await ask(owner, PAYLOAD, query, WAIT_S)).data
 
         def ten_minutes_without_voters(limit_ms: int | None = None) -> bool:
             return limit_ms is None or limit_ms > 600_000
 
         monkeypatch.setattr(edge.session.policy_sync, "may_send", ten_minutes_without_voters)
         with pytest.raises(NoQuorum, match="grace period"):
-            await ask(owner, "payload", query, WAIT_S)
+            await ask(owner, PAYLOAD, query, WAIT_S)
 
 
 async def from_store(node: Node, r: Route[bytes] = SCANS) -> Event[bytes]:
@@ -238,7 +238,7 @@ async def from_store(node: Node, r: Route[bytes] = SCANS) -> Event[bytes]:
 async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.payloads.client.ASK_S", 0.2)
+    monkeypatch.setitem(vars(PAYLOAD), "timeout_s", 0.2)
     monkeypatch.setattr("meshfold.mesh.voter.store.keeper.SETTLE_S", WAIT_S)
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
@@ -306,7 +306,7 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         await edge.store_payload(event, WAIT_S)
         edge.graph.payloads.evict(event)
         assert await asyncio.to_thread(read, hub, await from_store(hub, r), 0, 9) == DATA[:9]
-        assert (await hub.query("durable_state", node="hub", route=r.address))["size_bytes"] > len(DATA)
+        assert (await state_of(hub, r)).size_bytes > len(DATA)
         query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
@@ -314,5 +314,5 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         await operator.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
             await hub.session.durable.payloads.fetch(event, query, WAIT_S)
-        await operator.query("durable_purge", node="hub", route=r.address, timeout=WAIT_S)
-        assert (await hub.query("durable_store", node="hub"))["size_bytes"] < CHUNK_BYTES
+        await operator.query(DURABLE_PURGE, Purge(r.address), node="hub", timeout=WAIT_S)
+        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES

@@ -15,7 +15,9 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.lineage import unknown_event
+from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
 from meshfold.mesh.protocol.site_names import mirror_of
+from meshfold.mesh.protocol.store import DURABLE_CHECK, Check
 from meshfold.mesh.sites import link as link_module
 from meshfold.mesh.sites.messages import Ask
 from meshfold.mesh.sites.queries import SiteQueries
@@ -37,12 +39,16 @@ async def learned(spy: Node, event: str) -> set[str]:
         ("replay", {"route": COUNTS.text}, event),
         ("flow", {"values": True}, str(SECRET)),
         ("why", {"event": event}, "edge@oslo"),
-        ("retained", {"routes": [{"address": COUNTS.address, "form": "d"}]}, "'parts': [{"),
     ]
     for command, args, sign in queries:
         with contextlib.suppress(GrantDenied, WiringError):
             if sign in str(await spy.query(command, node="edge", timeout=WAIT_S, **args)):
                 found.add(command)
+    retained = await spy.query(
+        RETAINED, RetainedQuery([WantedRoute(COUNTS.address, "d")]), node="edge", timeout=WAIT_S
+    )
+    if retained.routes[0].parts:
+        found.add("retained")
     return found
 
 
@@ -73,7 +79,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         async with bergen.node("outsider") as spy:
             assert await learned(spy, events[0].id) == set()
             with pytest.raises(GrantDenied):
-                await spy.query("durable_check", node="hub", entries=[], timeout=WAIT_S)
+                await spy.query(DURABLE_CHECK, Check([]), node="hub", timeout=WAIT_S)
 
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
         async with bergen.node("outsider") as spy:

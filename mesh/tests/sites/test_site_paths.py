@@ -34,11 +34,11 @@ from meshfold.mesh.member.enrolment.link_grants import carries, is_link_grant
 from meshfold.mesh.member.enrolment.local_enrolment import GRANT_MS
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.store import Checked
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
 from meshfold.mesh.sites.link import SUBJECTS_DENIED
-from meshfold.mesh.store.messages import Checked
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.voter.store.ledger import Ledger

@@ -14,8 +14,8 @@ from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, Trans
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
 from meshfold.mesh.store import Origin, Position, Retention, Sections
-from meshfold.mesh.store.messages import Acknowledge, to_document
 from meshfold.security import Capability
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
 from waiting import WAIT_S
@@ -231,12 +231,12 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
         shared = edge.share(COUNTS, contract="at_least_once")
         producer = edge.session.runtime.identity
         await store(edge, shared, [1])
-        query = to_document(Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated"))
+        query = Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated")
         for reader in (blind, hub):
-            await reader.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
+            await reader.session.requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
         with pytest.raises(TransportTimeout):
             await shared.reached("replicated", 0.05)
-        await link.session.requester.ask(producer, "durable_acknowledge", query, WAIT_S)
+        await link.session.requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
         await shared.reached("replicated", WAIT_S)
 
 

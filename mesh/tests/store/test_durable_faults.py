@@ -23,8 +23,10 @@ from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
 from meshfold.mesh.store import Retention, entry_reader, outgoing, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.transport.broker import server as embedded
@@ -32,7 +34,7 @@ from meshfold.mesh.voter.store import keeper, scrubber
 from meshfold.ops.cli.store_check import inspect_store, judge_store
 from open_broker import wide_open
 from plain_server import PlainServer
-from store_faults import MIB, api, confirmed, stream_shrinks
+from store_faults import MIB, api, confirmed, state_of, stream_shrinks
 from storing import (
     BLOBS,
     COUNTS,
@@ -378,10 +380,11 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         await stream_shrinks(hub, "messages", info["state"]["messages"])
         await store(edge, shared, [2])
         assert values(await read_all(mesh)) == [1, 2]
-        assert (await hub.query("durable_store", node="hub"))["losses"] == 0
-        for command in ("durable_trim", "durable_purge"):
-            with pytest.raises(GrantDenied):
-                await liar.query(command, node="hub", route=COUNTS.address, before_seq=9, generation="")
+        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
+        with pytest.raises(GrantDenied):
+            await liar.query(DURABLE_TRIM, Trim(COUNTS.address, before_seq=9, generation=""), node="hub")
+        with pytest.raises(GrantDenied):
+            await liar.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
                 await outsider.session.durable.log.entries([COUNTS]).next()
@@ -412,7 +415,7 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         assert reader.counters["dropped"] == {"expired": 31 - len(seen)}
         assert len(seen) >= (1 if "keep" in limit else 8)
         assert values(await read_all(mesh)) == [1]
-        assert (await hub.query("durable_store", node="hub"))["losses"] == 0
+        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
 
 
 @pytest.mark.slow
@@ -590,7 +593,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
         async with asyncio.timeout(WAIT_S):
             while counted + rejected["header"] < len(ends):
                 await asyncio.sleep(POLL_S)
-                counted = (await hub.query("durable_state", node="hub", route=BLOBS.address))["events"]
+                counted = (await state_of(hub, BLOBS)).events
         assert not counted
         await stream_shrinks(hub, "messages", 0)
 
@@ -642,7 +645,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
         hub.read(BLOBS, since="first")
         await eventually(lambda: len(seen) >= 3 and shared.counters["refilled"])
         assert sorted(values(seen)) == sorted(blobs)
-        assert (await hub.query("durable_store", node="hub"))["losses"] == 1
+        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 1
 
 
 async def test_a_reader_whose_queue_overflows_loses_nothing(
@@ -672,7 +675,7 @@ async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mes
             os.killpg(pid, signal.SIGKILL)
 
         with pytest.raises(TransportTimeout):
-            await asyncio.wait_for(hub.session.durable.log.jetstream.receive(kill, "", 3600), WAIT_S)
+            await asyncio.wait_for(hub.session.durable.log.jetstream.receive(kill, "", object, 3600), WAIT_S)
         mesh.restart_server()
         await eventually(lambda: hub.transport.connected)
         seen = collect(hub)
@@ -713,21 +716,6 @@ async def test_doctor_finds_a_server_that_is_not_strict(
         assert "strict: false" in judge_store(hub.transport.server, await inspect_store(hub))[1]
 
 
-@pytest.mark.slow
-async def test_a_stream_of_the_previous_version_learns_to_store_payloads(
-    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with mesh.node("hub") as hub:
-        async with mesh.node("edge") as edge:
-            await edge.share(BLOBS, contract="at_least_once").ready(WAIT_S)
-        config = (await api(hub, "INFO"))["config"]
-        assert "error" not in await api(hub, "UPDATE", **config | {"subjects": config["subjects"][:2]})
-    # The index of a file above 8 GiB has several parts.
-    monkeypatch.setattr("meshfold.mesh.store.payloads.CHUNK_BYTES", 20)
-    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        await stores_a_payload(edge, hub, tmp_path)
-
-
 async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
@@ -739,3 +727,13 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
             hub.session.bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
             (row,) = (await hub.query("flow", node="hub"))["routes"]
             assert bool(row["unknown_tail"]) != clean
+
+
+@pytest.mark.slow
+async def test_a_stored_payload_whose_index_has_several_parts_opens(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As that of a file above 8 GiB has.
+    monkeypatch.setattr("meshfold.mesh.store.payloads.CHUNK_BYTES", 20)
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        await stores_a_payload(edge, hub, tmp_path)

@@ -16,7 +16,9 @@ import pytest
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold.mesh.protocol.store import DURABLE_STORE
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.store import Retention, outgoing, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
@@ -27,7 +29,7 @@ from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
 from meshfold.mesh.voter.store.store_times import StoreTimes
 from meshfold.mesh.voter.store.stream import Stream
 from open_broker import wide_open
-from store_faults import MIB, api, confirmed, stream_shrinks
+from store_faults import MIB, api, confirmed, state_of, stream_shrinks
 from storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
 from voting import NAMES, Voters
 from waiting import WAIT_S
@@ -71,7 +73,7 @@ async def send_burst(mesh: LocalMesh, subject: Callable[[int], str], count: int)
 
 
 async def losses(hub: Node) -> int:
-    return int((await hub.query("durable_store", node=hub.name))["losses"])
+    return (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).losses
 
 
 @pytest.mark.slow
@@ -268,7 +270,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
             await loss_is_noticed(hub)
         await contractor.send_junk()
         await only_events_are_left(mesh, hub, [1, 2])
-        assert (await hub.query("durable_state", node="hub", route=COUNTS.address))["events"] == 2
+        assert (await state_of(hub, COUNTS)).events == 2
         assert await losses(hub) == 1
 
 
@@ -291,7 +293,7 @@ async def test_a_voter_from_a_backup_keeps_the_signed_entries_of_a_writer_that_i
         shared = edge.share(COUNTS, contract="at_least_once")
         await store(edge, shared, [3])
         await confirmed(shared)
-        assert (await hub.query("durable_state", node="hub", route=COUNTS.address))["events"] == 3
+        assert (await state_of(hub, COUNTS)).events == 3
 
 
 def test_a_message_behind_an_end_of_the_stream_is_not_older_than_that_end() -> None:

@@ -11,17 +11,18 @@ from pathlib import Path
 
 import pytest
 from meshfold.core import Graph
-from meshfold.core.errors import FrameRejected, StoreUnavailable
+from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeout
+from meshfold.mesh.protocol.store import Anchor, StoreSummary
 from meshfold.mesh.store import Position, Retention, StoredBatch
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.local_store import LocalStore, Totals
-from meshfold.mesh.store.messages import Anchor
 from meshfold.mesh.store.row_log import BLOCK_BYTES, Row
 from meshfold.mesh.store.values import Values
 from meshfold.mesh.voter.store.usage import SPANS_MAX, Usage
-from meshfold.ops.cli.store_check import judge_store
+from meshfold.ops.cli.store_check import StoreState, judge_store
 from meshfold.security import NodeKeys
 from meshfold.security.stored import StoreCheckpoint
+from msgspec import structs
 from storing import BLOBS, COUNTS
 
 
@@ -204,19 +205,16 @@ def test_a_checkpoint_holds_only_unchanged_and_for_its_route_producer_and_voters
 
 
 def test_doctor_names_each_weak_setting_of_a_server() -> None:
-    store = {
-        "stream": "MF",
-        "routes": 2,
-        "losses": 0,
-        "replicas": 1,
-        "config": {"sync_interval": 120 * 10**9},
-    }
+    summary = StoreSummary(routes=2, losses=0, stream="MF", replicas=1)
+    store = StoreState(summary).with_config({"sync_interval": 120 * 10**9})
     detail, fix = judge_store({"version": "2.12.12", "cluster": "c"}, store)
     assert "sync_interval 120s" in detail and all(
         word in fix for word in ("--replicas 3", "1s or always", "2.14.3", "strict")
     )
-    assert "NATS servers" in judge_store({}, {"error": "no leader", "down": True})[1]
-    strong = store | {"replicas": 3, "config": {"sync_always": True, "strict": True}}
+    assert "NATS servers" in judge_store({}, StoreState(TransportTimeout("no leader")))[1]
+    replicated = structs.replace(summary, replicas=3)
+    strong = StoreState(replicated).with_config({"sync_always": True, "strict": True})
     assert judge_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""
     for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
-        assert f"server {advice}, or a new one" in judge_store({}, strong | {"away": [name]})[1]
+        weakened = StoreState(structs.replace(replicated, away=(name,)))
+        assert f"server {advice}, or a new one" in judge_store({}, weakened)[1]

@@ -6,7 +6,15 @@ import asyncio
 import json
 from typing import Any
 
+from meshfold.core import Route
 from meshfold.mesh import Bridge, Node
+from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.store import (
+    DURABLE_STATE,
+    DURABLE_STORE,
+    AskState,
+    RouteState,
+)
 from storing import (
     POLL_S,
     eventually,
@@ -20,9 +28,16 @@ async def confirmed(bridge: Bridge) -> None:
     await eventually(lambda: not bridge.counters["unconfirmed"])
 
 
+async def state_of(hub: Node, r: Route[Any]) -> RouteState:
+    """What a voter knows of a durable route."""
+    state = (await hub.query(DURABLE_STATE, AskState(r.address), node=hub.name)).state
+    assert state is not None
+    return state
+
+
 async def api(hub: Node, what: str, **body: Any) -> dict[str, Any]:
     """Call JetStream for the mesh's stream, with the login of a voter."""
-    name = (await hub.query("durable_store", node=hub.name))["stream"]
+    name = (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
     answer = await hub.transport.request(
         f"$JS.API.STREAM.{what}.{name}", json.dumps(body).encode(), timeout_s=WAIT_S
     )

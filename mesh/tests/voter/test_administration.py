@@ -27,6 +27,7 @@ from meshfold.mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
 from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
 from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, RevokeGrant, ShowGrant
 from meshfold.mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
 from meshfold.mesh.protocol.members import MEMBER_REMOVE, MEMBER_RETIRE, NODE_DECIDE, ChooseCopy, WhichMember
 from meshfold.security import Capability, GrantBook, NodeKeys
 from waiting import until
@@ -104,9 +105,8 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
             for r in (SECRET, LINE):
                 with pytest.raises(GrantDenied):
                     await gate.query("latest", node="hub", route=r.address)
-                asked = [{"address": r.address, "form": "d"}]
-                found = await gate.query("retained", node="hub", routes=asked)
-                assert "may not" in found["routes"][0]["denied"]
+                answer = await gate.query(RETAINED, RetainedQuery([WantedRoute(r.address, "d")]), node="hub")
+                assert "may not" in answer.routes[0].denied
 
 
 def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mesh: LocalMesh) -> None:

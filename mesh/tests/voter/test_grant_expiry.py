@@ -20,6 +20,7 @@ from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.store import DURABLE_FOLLOW, Anchor, Follow
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
@@ -321,8 +322,8 @@ async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTran
     token = os.urandom(16).hex()
     await listener.subscribe(f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}", lambda message: None)
     await listener.barrier()
-    query = {"routes": [COUNTS.address], "inbox": token, "after": [0, 0], "since_ns": 0}
-    await guest.session.voter_client.ask("durable_follow", query, WAIT_S)
+    query = Follow([COUNTS.address], token, Anchor(), since_ns=0)
+    await guest.session.voter_client.ask(DURABLE_FOLLOW, query, WAIT_S)
     return listener
 
 

@@ -13,8 +13,8 @@ from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, Wiri
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.lazy import LazyPayloadSource
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.queues import QUEUE_LEASE, QUEUE_SHOW, LeaseQuery, ShowQueue
 from meshfold.mesh.telemetry.metrics import render
-from meshfold.mesh.work.queues.messages import LeaseQuery
 from meshfold.security import Capability, Caveat, CaveatKind
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
@@ -119,7 +119,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
             await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
         host = hub.session.failover.queues.host_of("jobs")
         with pytest.raises(GrantDenied):
-            await host.ask("queue_lease", LeaseQuery("jobs", "consumers", "thief", b"", 1, 0, b""), WAIT_S)
+            await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", b"", 1, 0, b""), WAIT_S)
         with pytest.raises(GrantDenied):
             await host.redrive(None, WAIT_S)
 
@@ -181,5 +181,5 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         for name in ("jobs", "unknown"):
             with pytest.raises(GrantDenied, match="may not see queues"):
                 await blind.session.requester.ask(
-                    a.session.runtime.identity, "queue_show", {"queue": name}, WAIT_S
+                    a.session.runtime.identity, QUEUE_SHOW, ShowQueue(name), WAIT_S
                 )

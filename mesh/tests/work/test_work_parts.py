@@ -11,9 +11,9 @@ from meshfold._native import batch_events, unpack_events
 from meshfold.consensus import Token
 from meshfold.core import Event, Graph, MailboxDescriptor, ManualClock, Route, Schema, mean, route, value
 from meshfold.core.errors import WiringError
+from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, SettleQuery
 from meshfold.mesh.work.operators_task import Build, Wiring, singleton_spec
 from meshfold.mesh.work.placement import place
-from meshfold.mesh.work.queues.messages import LeaseQuery, Outcome, SettleQuery
 from meshfold.mesh.work.queues.queue_task import QueueTask, queue_spec
 from meshfold.mesh.work.queues.settings import QueueSettings
 from meshfold.mesh.work.records import JournalState, Record
@@ -196,7 +196,9 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
         if expected is None:
             continue
         (job,) = unpack_events(NUMBERS, leased.jobs)
-        ((after, attempt, _),) = leased.leases
+        (lease,) = leased.leases
+        after = lease.ticket
+        attempt = lease.attempt
         assert (job.value, job.taints, attempt) == (expected.value, expected.event.taints, expected.attempt)
         if (luck := chance.random()) < 0.1:
             continue
@@ -222,7 +224,7 @@ def test_a_silent_consumer_loses_its_jobs_and_a_huge_job_blocks_nothing() -> Non
     for attempt, member in enumerate(("dies", "next"), 1):
         query = LeaseQuery("test", "consumers", member, b"", 5, 0, b"")
         host.queue.join(query)
-        assert [row[1] for row in host.queue.lease(query).leases] == [attempt]
+        assert [lease.attempt for lease in host.queue.lease(query).leases] == [attempt]
         host.commit(7.0)
     assert "lazy payload" in host.queue.snapshot("a").dead_letters[0].reason
     assert host.queue.redrive("request", None) == 0
@@ -238,7 +240,7 @@ def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_othe
     host.queue.join(query)
     leased = host.queue.lease(query)
     ack = SettleQuery(
-        "test", "consumers", query.member, leased.incarnation, 1, [Outcome(leased.leases[0][0], "ack")]
+        "test", "consumers", query.member, leased.incarnation, 1, [Outcome(leased.leases[0].ticket, "ack")]
     )
     assert host.queue.settle(ack) == []
     outcomes = [Outcome(2**62, "ack")] * tickets

@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from meshfold.mesh.node.apps.runner import run_app
     from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
+    from meshfold.mesh.protocol.queues import QueueSnapshot
     from meshfold.mesh.rpc.control_log import NodeLog
     from meshfold.mesh.rpc.election import Election
     from meshfold.mesh.work.join import MeshJoinPlan
     from meshfold.mesh.work.queues.consumer import QueueConsumer
     from meshfold.mesh.work.queues.job import Job
     from meshfold.mesh.work.queues.settlements import Settlement
-    from meshfold.mesh.work.queues.snapshot import QueueSnapshot
     from meshfold.mesh.work.queues.work_queue import WorkQueue
     from meshfold.mesh.work.work import TaskStatus, Work
 
@@ -65,7 +65,7 @@ _HOMES = {
     "MeshJoinPlan": "meshfold.mesh.work.join",
     "Node": "meshfold.mesh.node",
     "QueueConsumer": "meshfold.mesh.work.queues.consumer",
-    "QueueSnapshot": "meshfold.mesh.work.queues.snapshot",
+    "QueueSnapshot": "meshfold.mesh.protocol.queues",
     "NodeLog": "meshfold.mesh.rpc.control_log",
     "NodePlacement": "meshfold.mesh.node.placement",
     "Reply": "meshfold.mesh.base.reply",

@@ -8,7 +8,18 @@ from typing import Final, NamedTuple
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
 
-__all__ = ("HEADER_BYTES", "SIGNATURE_BYTES", "SUITES", "Flags", "Header")
+__all__ = (
+    "ADDRESS_TAG",
+    "FIRST_SEQ",
+    "HEADER_BYTES",
+    "N_EVENTS",
+    "SENDER",
+    "SENDER_TAG",
+    "SIGNATURE_BYTES",
+    "SUITES",
+    "Flags",
+    "Header",
+)
 
 HEADER_BYTES: Final = 96
 SIGNATURE_BYTES: Final = 64
@@ -19,6 +30,14 @@ SUITE_CHACHA20_POLY1305: Final = 2
 SUITES: Final = frozenset((SUITE_AES_256_GCM, SUITE_CHACHA20_POLY1305))
 #: The fields of the header in their order. For event frames, security/src/frame.rs writes the header.
 _FORM: Final = struct.Struct(">2sBBBBH8s8s8sQIIQQII8s14sH")
+#: Where fields of the header are, for code that looks at a frame before it is opened. Nothing there is verified yet.
+#: A request on a secure channel has the tags of its recipient and its sender in the same places.
+N_EVENTS: Final = slice(6, 8)
+ADDRESS_TAG: Final = slice(8, 16)
+SENDER_TAG: Final = slice(16, 24)
+#: the sender's tag and its incarnation
+SENDER: Final = slice(16, 32)
+FIRST_SEQ: Final = slice(32, 40)
 _KINDS: Final = {int(kind): kind for kind in FrameKind}
 
 

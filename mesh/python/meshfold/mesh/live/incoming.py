@@ -7,7 +7,6 @@ nothing; a gap in the numbers is counted as lost events.
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -39,6 +38,7 @@ from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Checkpoint, Credit, encode
 from meshfold.security import Opened
+from meshfold.security.frame import FIRST_SEQ, N_EVENTS, SENDER, SENDER_TAG
 
 __all__ = ("IncomingBridge",)
 
@@ -192,9 +192,9 @@ class IncomingBridge(Bridge):
             self._keep_in_pause(partial(self._on_message, message), len(message.data))
 
     def _on_message(self, message: Message) -> None:
-        if message.data[16:32] == self._own:
+        if message.data[SENDER] == self._own:
             return  # our own frame: this node also shares the route
-        if self._policy_sync.pending.holds(self.route.address, message.data[16:24]):
+        if self._policy_sync.pending.holds(self.route.address, message.data[SENDER_TAG]):
             # An earlier frame of this sender waits for its key, so this one waits behind it.
             self._wait(message)
             return
@@ -349,7 +349,7 @@ class IncomingBridge(Bridge):
         """Keep a frame until its key arrives."""
         if self._state == "closed":
             return
-        sender = message.data[16:24]
+        sender = message.data[SENDER_TAG]
         now_ms = self._clock.mono_ms()
         self._policy_sync.pending.add(
             self.route.address, sender, message, now_ms, self._on_message, self._give_up
@@ -358,8 +358,7 @@ class IncomingBridge(Bridge):
 
     def _give_up(self, message: Message) -> None:
         """Count the events of a frame whose key did not arrive."""
-        (count,) = struct.unpack_from(">H", message.data, 6)
-        self._epoch_unknown += count
+        self._epoch_unknown += int.from_bytes(message.data[N_EVENTS])
         self._reject("epoch", self.route.text)
 
     def on_checkpoint(self, producer: Producer, checkpoint: Checkpoint, *, look: bool) -> bool:
@@ -414,7 +413,7 @@ class IncomingBridge(Bridge):
             return
         last_seq = checkpoint.sent_seq
         if (waiting := self._policy_sync.pending.first(self.route.address, producer.tag)) is not None:
-            last_seq = min(last_seq, int.from_bytes(waiting.data[32:40]) - 1)
+            last_seq = min(last_seq, int.from_bytes(waiting.data[FIRST_SEQ]) - 1)
             # This checkpoint may be the last.
             self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
         if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from meshfold.core.errors import NoQuorum
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import missing_grant
+from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.store import DURABLE_STORE, StoreSummary
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.mesh.rpc.requester import Requester
@@ -17,13 +20,23 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.voter.voter_admin import VoterAdmin, list_voters, recorded_member
 from meshfold.security import Authority, Identity, PolicyRecord
 
+if TYPE_CHECKING:
+    from meshfold.mesh.work.queues.host_client import HostClient
+
 __all__ = ("Administration",)
 
 
 class Administration:
     """Changes the mesh through the voters, and verifies what they answer. Await its methods in the node's event loop."""
 
-    def __init__(self, runtime: Runtime, requester: Requester, voter_client: VoterClient) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        requester: Requester,
+        voter_client: VoterClient,
+        queue_host: Callable[[str], HostClient],
+    ) -> None:
+        self._queue_host = queue_host
         self._runtime = runtime
         self._requester = requester
         self._voter_client = voter_client
@@ -32,6 +45,11 @@ class Administration:
     def policy(self) -> PolicyRecord:
         """The newest policy record that this node has."""
         return self._runtime.policy.record
+
+    @property
+    def context(self) -> Context:
+        """Where the mesh is, and which of its folders this machine has."""
+        return self._runtime.context
 
     def now_ms(self) -> int:
         """Return the time of this node, in ms since 1970."""
@@ -77,6 +95,17 @@ class Administration:
                 group=GROUP,
             )
         return answer.change
+
+    async def store(self) -> StoreSummary:
+        """Return what one voter knows of the broker's store. This does not wait for an election.
+
+        :raises MeshfoldError: as `Node.query`
+        """
+        return await self._voter_client.ask_once(DURABLE_STORE, NOTHING)
+
+    def queue(self, name: str) -> HostClient:
+        """Return what shows a queue and redrives its dead letters, without declaring it."""
+        return self._queue_host(name)
 
     async def list_voters(self) -> VoterListing:
         """Ask every voter and learner for its state. This needs no majority."""

@@ -599,7 +599,12 @@ class Node:
         from meshfold.mesh.node.administration import Administration
 
         session = self._running()
-        return Administration(session.runtime, session.requester, session.voter_client)
+        return Administration(
+            session.runtime,
+            session.requester,
+            session.voter_client,
+            lambda name: session.failover.queues.host_of(name),
+        )
 
     def why(self, event_id: str) -> Reply[dict[str, Any]]:
         """The causes of an event on all nodes and linked sites, as a tree of event, route, node, operator, taints and causes.

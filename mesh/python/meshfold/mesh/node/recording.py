@@ -25,6 +25,7 @@ from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.base.files import as_config_error
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Grant
+from meshfold.security.frame import SENDER_TAG
 
 __all__ = ("Recording", "Replayed", "begin_recording", "replay_file")
 
@@ -64,7 +65,7 @@ class Recording:
         if self._size + _HEAD.size + len(data) > FILE_BYTES_MAX or len(data) > FRAME_BYTES_MAX:
             self.left_out += 1
             return
-        self._write_sender(data[16:24])
+        self._write_sender(data[SENDER_TAG])
         self._put(self.form.encode(), data)
         self.frames += 1
 

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import msgspec
 
-__all__ = ("Keys", "OpenVoucher", "Vouch", "Vouched")
+from meshfold.mesh.protocol.call import Call, Change, Record
+
+__all__ = (
+    "SITE_OPEN",
+    "SITE_VOUCH",
+    "Keys",
+    "OpenVoucher",
+    "Vouch",
+    "Vouched",
+)
 
 
-class Vouch(msgspec.Struct, frozen=True):
+class Vouch(Change, frozen=True):
     """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
 
     recipient: bytes
@@ -21,14 +30,14 @@ class Vouch(msgspec.Struct, frozen=True):
     voucher: bytes = b""
 
 
-class Vouched(msgspec.Struct):
+class Vouched(Record, frozen=True):
     """A voucher, or the reason why there will never be one."""
 
     voucher: bytes = b""
     refused: str = ""
 
 
-class OpenVoucher(msgspec.Struct, frozen=True):
+class OpenVoucher(Record, frozen=True):
     """The query `site_open`."""
 
     mirror: str
@@ -36,11 +45,19 @@ class OpenVoucher(msgspec.Struct, frozen=True):
     payloads: bool
 
 
-class Keys(msgspec.Struct):
+class Keys(Record, frozen=True):
     """The keys of a voucher by class, or the reason why it is invalid."""
 
-    keys: dict[str, bytes] = {}
+    keys: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
     refused: str = ""
 
     def __repr__(self) -> str:
         return "Keys(REDACTED)"
+
+
+SITE_VOUCH: Final = Call(
+    "site_vouch", Vouch, Vouched, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
+)
+SITE_OPEN: Final = Call(
+    "site_open", OpenVoucher, Keys, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+)

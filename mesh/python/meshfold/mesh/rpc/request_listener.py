@@ -33,6 +33,7 @@ from meshfold.mesh.rpc.requester import answer_subject
 from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_message, seal_message
 from meshfold.security import Identity, OpenedControl
 from meshfold.security.channel import REQUEST, KeyShare, Party
+from meshfold.security.frame import ADDRESS_TAG, SENDER_TAG
 from meshfold.security.open import RESTARTED
 
 __all__ = ("Outcome", "RequestListener")
@@ -82,7 +83,7 @@ class RequestListener(Generic[Request]):
             return
         try:
             # Checked before the signature, which costs more. A false sender is detected by that.
-            claimed = _header(message.data)[16:24]
+            claimed = _header(message.data)[SENDER_TAG]
             if self._open:
                 self._check_limits(claimed)
             self._check_inbox(claimed, message.reply)
@@ -100,7 +101,7 @@ class RequestListener(Generic[Request]):
     def take_if_ours(self, message: Message) -> None:
         """As `take`, on a subject that other nodes subscribe to as well: messages to them are ignored."""
         try:
-            ours = _header(message.data)[8:16] == self._runtime.identity.tag
+            ours = _header(message.data)[ADDRESS_TAG] == self._runtime.identity.tag
         except FrameRejected as error:
             self._runtime.refusals.reject(error.reason, message.subject)
             return

@@ -14,6 +14,7 @@ from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.security import Identity, OpenedControl
+from meshfold.security.frame import SENDER_TAG
 
 __all__ = ("Introduced", "introduce", "open_message", "seal_message")
 
@@ -41,7 +42,7 @@ class Introduced:
     @property
     def sender_tag(self) -> bytes:
         """The tag of the node that the box names as its sender. Only opening the box proves it."""
-        return self.sealed[16:24]
+        return self.sealed[SENDER_TAG]
 
 
 def introduce(identity: Identity, sealed: bytes) -> bytes:

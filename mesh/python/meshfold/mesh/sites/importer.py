@@ -12,12 +12,12 @@ from typing import Final
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA
+from meshfold.mesh.protocol.store import Checked, Declared
 from meshfold.mesh.sites.journal import Journal, Lane
 from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store import DurableLog, Origin, Retention, Sections
 from meshfold.mesh.store.entry import Envelope, fill_entries, pack
-from meshfold.mesh.store.messages import Checked, Declared
 
 __all__ = ("Importer",)
 

@@ -9,7 +9,7 @@ import os
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import msgspec
 
@@ -30,6 +30,7 @@ from meshfold.core.ports import Message, TransportEvent
 from meshfold.mesh.member.authorization import administers, require_action
 from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
 from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
+from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, Check, SoughtEntry
 from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.exporter import Exporter
 from meshfold.mesh.sites.folder import LinkFolder, Settings
@@ -42,8 +43,6 @@ from meshfold.mesh.sites.queries import SiteQueries
 from meshfold.mesh.sites.report import describe
 from meshfold.mesh.sites.rules import covered
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX
-from meshfold.mesh.store.messages import CHECKED_MAX, Check, Checked, from_document, to_document
-from meshfold.mesh.store.proofs import ASK_S
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.nats import check_urls
 from meshfold.security import Identity
@@ -65,12 +64,6 @@ MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + 8192
 SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
 
 _log = logging.getLogger("meshfold.mesh")
-
-
-class _Listed(msgspec.Struct):
-    """The answer to `durable_routes`: contract and secrecy by address."""
-
-    routes: dict[str, tuple[str, Literal["sealed", "group", "none"]]]
 
 
 async def run_link(
@@ -334,16 +327,16 @@ class _Link:
                 "" if selects(held, pattern) else f"there is none; at a voter, run: {fix}",
             )
         await self._meet()
-        answer = await self._voters.ask("durable_routes", {}, ASK_S)
-        for text, (contract, secrecy) in from_document(answer, _Listed).routes.items():
+        for listed in await self._log.routes():
+            text = listed.address
             if (
                 text in self._exported
                 or not selects(rules.routes, text)
                 or self._address(text).owner == runtime.name
             ):
                 continue
-            route = Route(self._address(text), Schema.bytes(), secrecy)
-            latest = contract == "latest"
+            route = Route(self._address(text), Schema.bytes(), listed.secrecy)
+            latest = listed.contract == "latest"
             if is_mirror(text) and (state := await self._log.state(route)) is not None:
                 latest = state.retention.age_s is None
             self._exported.add(text)
@@ -393,7 +386,11 @@ class _Link:
         working()
 
     async def _check(self, asked: dict[Importer, list[tuple[int, bytes]]]) -> None:
-        query = Check([(one.mirror.address, *entry) for one, entries in asked.items() for entry in entries])
-        found = from_document(await self._voters.ask("durable_check", to_document(query), ASK_S), Checked)
+        sought = [
+            SoughtEntry(importer.mirror.address, seq, digest)
+            for importer, entries in asked.items()
+            for seq, digest in entries
+        ]
+        found = await self._voters.ask(DURABLE_CHECK, Check(sought))
         for importer, entries in asked.items():
             importer.check(entries, found)

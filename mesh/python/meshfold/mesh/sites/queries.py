@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from meshfold.core import Address
-from meshfold.core.errors import MeshfoldError
+from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.protocol.lineage import DEPTH_MAX, filter_causes, unknown_event
@@ -23,7 +23,6 @@ from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
 from meshfold.mesh.rpc.answer_checks import check_form
 from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Answer, Ask
 from meshfold.mesh.sites.parts import LinkNode
-from meshfold.mesh.store.messages import from_document
 from meshfold.mesh.telemetry import merge
 from meshfold.security import Identity
 
@@ -79,7 +78,10 @@ class SiteQueries:
 
         :raises FrameRejected: with reason `decode` if an argument is invalid
         """
-        ask = from_document([Ask.__struct_config__.tag, os.urandom(8), command, subject, depth], Ask)
+        try:
+            ask = msgspec.convert([Ask.__struct_config__.tag, os.urandom(8), command, subject, depth], Ask)
+        except msgspec.ValidationError as error:
+            raise FrameRejected("decode", str(error)) from None
         if self._admits(ask) and self._post(ask):
             with self._working_on(ask):
                 answer = self._answers[ask.id] = asyncio.Future[bytes]()

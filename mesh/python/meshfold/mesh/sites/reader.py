@@ -14,6 +14,7 @@ from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.mesh.protocol.site_names import mirror_of
+from meshfold.mesh.protocol.store import RouteState
 from meshfold.mesh.protocol.vouchers import OpenVoucher
 from meshfold.mesh.sites.mirror import unwrap
 from meshfold.mesh.sites.parts import Parts
@@ -22,7 +23,6 @@ from meshfold.mesh.store import Follower, Position, StoredBatch
 from meshfold.mesh.store.entry import Envelope, is_for_reader
 from meshfold.mesh.store.entry_reader import Delivery
 from meshfold.mesh.store.follower import TURN_FRAMES
-from meshfold.mesh.store.messages import RouteState
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 

@@ -10,7 +10,7 @@ import msgspec
 
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh.protocol.site_names import address_of
-from meshfold.mesh.store.messages import SIZE_BYTES, SIZE_BYTES_MIN
+from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN
 from meshfold.security.capability import check_pattern, pattern_covers
 
 __all__ = ("ORDINARY", "Budget", "Rules", "covered", "parse_size")

@@ -7,10 +7,10 @@ from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
+from meshfold.mesh.protocol.call import Call
+from meshfold.mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH, Keys, OpenVoucher, Vouch, Vouched
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold.mesh.store.messages import from_document, to_document
-from meshfold.mesh.store.proofs import ASK_S, PENDING_S
+from meshfold.mesh.store.proofs import PENDING_S
 from meshfold.security.voucher import Voucher
 
 __all__ = ("Vouchers",)
@@ -19,6 +19,7 @@ __all__ = ("Vouchers",)
 VOUCHERS_MAX: Final = 256
 
 
+Q = TypeVar("Q", bound=Vouch | OpenVoucher)
 T = TypeVar("T", Vouched, Keys)
 
 
@@ -37,7 +38,7 @@ class Vouchers:
         :raises GrantDenied: if this node may not carry the route to that site
         :raises WiringError: if the route is shreddable
         """
-        return (await self._ask("site_vouch", query, Vouched)).voucher
+        return (await self._ask(SITE_VOUCH, query)).voucher
 
     async def open(self, query: OpenVoucher) -> dict[str, bytes]:
         """Return the keys of a voucher by class.
@@ -45,13 +46,13 @@ class Vouchers:
         :raises FrameRejected: if it is invalid, or not for this mirror
         :raises GrantDenied: if this node may not read the mirror, or is the end of a link
         """
-        return (await self._ask("site_open", query, Keys)).keys
+        return (await self._ask(SITE_OPEN, query)).keys
 
-    async def _ask(self, command: str, query: Vouch | OpenVoucher, kind: type[T]) -> T:
+    async def _ask(self, call: Call[Q, T], query: Q) -> T:
         answer: T | None = self._answers.pop(query, None)
         while answer is None:
             try:
-                answer = from_document(await self._voters.ask(command, to_document(query), ASK_S), kind)
+                answer = await self._voters.ask(call, query)
             except (*TRANSIENT, FrameRejected):
                 # A forged answer says nothing about the voucher.
                 await asyncio.sleep(PENDING_S)

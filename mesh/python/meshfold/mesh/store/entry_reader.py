@@ -21,9 +21,9 @@ from typing import Final, NamedTuple
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry import unpack
 from meshfold.mesh.store.jetstream import JetStream
-from meshfold.mesh.store.messages import Anchor, Following
 from meshfold.security import Header
 
 __all__ = ("HEARTBEAT_S", "RETRY_S", "WINDOW_MESSAGES", "Delivery", "EntryReader", "Lag")

@@ -14,12 +14,12 @@ from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import Marks, poll_until
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.follower import Follower, StoredBatch
 from meshfold.mesh.store.incoming import DurableRead
-from meshfold.mesh.store.messages import Anchor
 from meshfold.mesh.store.options import ReadOptions
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.source import Source

@@ -11,15 +11,15 @@ import hashlib
 import itertools
 import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
 from meshfold.core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold.core.ports import Message, TransportEvent
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
-from meshfold.mesh.store.messages import Declared
 
 __all__ = ("NO_CONSUMER", "NO_MESSAGE", "JetStream", "not_enabled")
 
@@ -29,7 +29,23 @@ NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
 NO_MESSAGE: Final = (10037, 10043, 10057)
 NO_CONSUMER: Final = 10014
 OTHER_STREAM: Final = 10060
-_ANSWER: Final = msgspec.json.Decoder(dict[str, Any])
+
+T = TypeVar("T")
+
+
+class _Refusal(msgspec.Struct):
+    err_code: int | None = None
+    description: str = ""
+
+
+class _Outcome(msgspec.Struct):
+    """What every answer has in common."""
+
+    error: _Refusal | None = None
+
+
+class _Acknowledgement(msgspec.Struct):
+    seq: Annotated[int, msgspec.Meta(gt=0, le=2**63 - 1)]
 
 
 def not_enabled() -> ConfigError:
@@ -41,7 +57,7 @@ def not_enabled() -> ConfigError:
     )
 
 
-def _error(code: object, description: str) -> MeshfoldError:
+def _error(code: int | None, description: str) -> MeshfoldError:
     if code in NOT_ENABLED:
         return not_enabled()
     if code == OTHER_STREAM:
@@ -104,23 +120,28 @@ class JetStream:
                 self._subscribed = True
 
     async def request(
-        self, subject: str, data: bytes, timeout_s: float, headers: Mapping[str, str] | None = None
-    ) -> dict[str, Any]:
-        """Send a request once, and return the answer.
+        self,
+        subject: str,
+        data: bytes,
+        kind: type[T],
+        timeout_s: float,
+        headers: Mapping[str, str] | None = None,
+    ) -> T:
+        """Send a request once, and return the answer, which has the type `kind`.
 
         :raises TransportTimeout: if there is none; the request may have been executed
-        :raises StoreUnavailable: if the server refuses; `because` is `full` if it has no space
+        :raises StoreUnavailable: if the server refuses, or its answer is malformed; `because` is `full` if it has no space
         :raises StoreDamaged: if the stream is not the expected one
         :raises ConfigError: if JetStream is not enabled
         """
         publish = self._runtime.transport.publish
         return await self.receive(
-            lambda reply: publish(subject, data, reply=reply, headers=headers), subject, timeout_s
+            lambda reply: publish(subject, data, reply=reply, headers=headers), subject, kind, timeout_s
         )
 
     async def receive(
-        self, send: Callable[[str], Awaitable[object]], subject: str, timeout_s: float
-    ) -> dict[str, Any]:
+        self, send: Callable[[str], Awaitable[object]], subject: str, kind: type[T], timeout_s: float
+    ) -> T:
         """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`."""
         transport = self._runtime.transport
         loop = self._runtime.loop
@@ -144,13 +165,12 @@ class JetStream:
         if message is None or not message.data:
             raise TransportTimeout("JetStream does not answer", subject=subject, timeout_s=timeout_s)
         try:
-            document = _ANSWER.decode(message.data)
-            refusal = msgspec.convert(document["error"], dict[str, Any]) if "error" in document else None
-        except msgspec.MsgspecError as error:
+            refusal = msgspec.json.decode(message.data, type=_Outcome).error
+            if refusal is None:
+                return msgspec.json.decode(message.data, type=kind)
+        except (ValueError, RecursionError) as error:
             raise _error(0, f"an answer that is none ({error})") from None
-        if refusal:
-            raise _error(refusal.get("err_code"), str(refusal.get("description"))[:200])
-        return document
+        raise _error(refusal.err_code, refusal.description[:200])
 
     async def store(
         self, subject: str, data: bytes, events: int, declared: Declared, timeout_s: float
@@ -168,7 +188,4 @@ class JetStream:
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),
         }
-        seq = (await self.request(subject, data, timeout_s, headers)).get("seq")
-        if not isinstance(seq, int) or not 0 < seq < 2**63:
-            raise _error(0, "an acknowledgement without a number")
-        return seq, digest
+        return (await self.request(subject, data, _Acknowledgement, timeout_s, headers)).seq, digest

@@ -7,6 +7,8 @@ import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal
 
+from msgspec import structs
+
 from meshfold.consensus import Token
 from meshfold.core import Address, Route
 from meshfold.core.errors import (
@@ -20,26 +22,38 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
+from meshfold.mesh.protocol.paging import ROUTES_MAX
+from meshfold.mesh.protocol.store import (
+    DURABLE_ACKNOWLEDGE,
+    DURABLE_DECLARE,
+    DURABLE_FOLLOW,
+    DURABLE_GENERATION,
+    DURABLE_ROUTES,
+    DURABLE_STATE,
+    DURABLE_TRIM,
+    Acknowledge,
+    Anchor,
+    AskGeneration,
+    AskState,
+    Declare,
+    Declared,
+    Follow,
+    Following,
+    ListedRoute,
+    ListRoutes,
+    Retention,
+    RouteState,
+    Trim,
+    WantedRetention,
+)
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry import Batch, Envelope, Origin, events_in, fill_entries, pack
 from meshfold.mesh.store.entry_reader import RETRY_S, EntryReader
 from meshfold.mesh.store.follower import KEY_POLL_S, Follower, key_is_gone
 from meshfold.mesh.store.jetstream import JetStream
-from meshfold.mesh.store.messages import (
-    Acknowledge,
-    Anchor,
-    Declared,
-    Follow,
-    Following,
-    Retention,
-    RouteState,
-    Trim,
-    from_document,
-    to_document,
-)
 from meshfold.mesh.store.position import Position
-from meshfold.mesh.store.proofs import ASK_S, Proofs
+from meshfold.mesh.store.proofs import Proofs
 from meshfold.security import Header, Identity, Opened
 from meshfold.security.stored import stored_address
 
@@ -79,7 +93,7 @@ class DurableLog:
         self.jetstream = JetStream(runtime)
         self.proofs = Proofs(runtime, voters)
         #: the last query `durable_declare` of each route, and its answer
-        self._declared: dict[str, tuple[dict[str, Any], Declared]] = {}
+        self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
         self._asking = asyncio.Lock()
         self._timeouts = 0
@@ -99,24 +113,24 @@ class DurableLog:
         await self._runtime.wait_for_login()
         if route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens):
             await self._voters.ask(KEY_DECLARE, DeclareShreddable(route.address))
-        query = {
-            "route": route.address,
-            "contract": contract,
-            "retention": to_document(retention),
-            "schema": route.schema.descriptor(),
-            "secrecy": route.secrecy,
-        }
-        return await self._declare(
-            query if token is None else query | {"token": str(token), "proof": token.proof}
+        query = Declare(
+            route.address,
+            contract,
+            WantedRetention(*structs.astuple(retention)),
+            route.schema.descriptor(),
+            route.secrecy,
+            token="" if token is None else str(token),
+            proof=b"" if token is None else token.proof,
         )
+        return await self._declare(query)
 
-    async def _declare(self, query: dict[str, Any]) -> Declared:
-        declared = from_document(await self._voters.ask("durable_declare", query, ASK_S), Declared)
-        self._declared[query["route"]] = query, declared
+    async def _declare(self, query: Declare) -> Declared:
+        declared = await self._voters.ask(DURABLE_DECLARE, query)
+        self._declared[query.route] = query, declared
         self._generation = declared.generation, self._runtime.clock.mono_ms()
         return declared
 
-    def _declaration(self, route: Route[Any]) -> tuple[dict[str, Any], Declared]:
+    def _declaration(self, route: Route[Any]) -> tuple[Declare, Declared]:
         if route.address not in self._declared:
             raise WiringError(f"{route.text} is not declared", fix="call declare first", item=route.text)
         return self._declared[route.address]
@@ -258,8 +272,8 @@ class DurableLog:
         start = position or Position()
 
         async def create(inbox: str, after: Anchor) -> Following:
-            query = to_document(Follow([route.address for route in routes], inbox, after, start.since_ns))
-            following = from_document(await self._voters.ask("durable_follow", query, ASK_S), Following)
+            query = Follow([route.address for route in routes], inbox, after, start.since_ns)
+            following = await self._voters.ask(DURABLE_FOLLOW, query)
             start.since_ns = following.since_ns
             for writer in following.writers:
                 self.proofs.learn(writer)
@@ -276,16 +290,25 @@ class DurableLog:
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
-        found = await self._voters.ask("durable_state", {"route": route.address}, ASK_S)
-        return from_document(found, RouteState) if found else None
+        return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
+
+    async def routes(self) -> list[ListedRoute]:
+        """Return the durable routes that this node may read. Raises as `VoterClient.ask`."""
+        listed: list[ListedRoute] = []
+        while len(listed) < ROUTES_MAX:
+            page = await self._voters.ask(DURABLE_ROUTES, ListRoutes(listed[-1].address if listed else ""))
+            listed += page.routes
+            if not page.more or not page.routes:
+                break
+        return listed
 
     async def generation(self, route: Route[Any]) -> str:
         """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""
         async with self._asking:
             now_ms = self._runtime.clock.mono_ms()
             if now_ms - self._generation[1] >= GENERATION_MS:
-                found = await self._voters.ask("durable_generation", {"route": route.address}, ASK_S)
-                self._generation = str(found["generation"]), now_ms
+                answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
+                self._generation = answer.generation, now_ms
             return self._generation[0]
 
     async def trim(
@@ -299,7 +322,7 @@ class DurableLog:
         """
         query, declared = self._declaration(route)
         trim = Trim(route.address, before_seq, generation or declared.generation, mark)
-        done = bool((await self._voters.ask("durable_trim", to_document(trim), ASK_S))["done"])
+        done = (await self._voters.ask(DURABLE_TRIM, trim)).done
         if not done:
             await self._declare(query)
         return done
@@ -320,5 +343,5 @@ class DurableLog:
         """
         identity = self._runtime.directory.lookup(producer)
         if identity is not None:
-            query = to_document(Acknowledge(route.address, incarnation, seq, level, snapshot))
-            await self._requester.ask(identity, "durable_acknowledge", query, ASK_S)
+            query = Acknowledge(route.address, incarnation, seq, level, snapshot)
+            await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)

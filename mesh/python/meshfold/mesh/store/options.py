@@ -6,10 +6,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal
 
+import msgspec
+
 from meshfold.consensus import Token
-from meshfold.core.errors import ConfigError, FrameRejected, WiringError
+from meshfold.core.errors import ConfigError, WiringError
 from meshfold.mesh.base.durations import parse_duration
-from meshfold.mesh.store.messages import SIZE_BYTES, SIZE_BYTES_MIN, Retention, from_document
+from meshfold.mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
 
 __all__ = ("ReadOptions", "ShareOptions")
 
@@ -56,12 +58,12 @@ class ShareOptions:
                 else parse_duration(KEEP if keep is None else str(keep), "keep")
             )
             size_bytes = SIZE_BYTES if keep_bytes is None else keep_bytes
-            retention = from_document(
+            retention = msgspec.convert(
                 {"age_s": age_s, "size_bytes": size_bytes, "events": keep_events}, Retention
             )
         except ConfigError as error:
             raise WiringError(error.what, fix=f"{error.fix}, or `forever`", item="keep") from None
-        except FrameRejected:
+        except msgspec.ValidationError:
             what = f"keep_bytes must be a whole number from {SIZE_BYTES_MIN}, and keep_events one from 1"
             raise WiringError(what, item="keep") from None
         if outbox_bytes is not None and outbox_bytes < SIZE_BYTES_MIN:

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from meshfold.mesh.protocol.store import Declared, Retention
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, pack
 from meshfold.mesh.store.local_store import LocalStore, Totals
-from meshfold.mesh.store.messages import Declared, Retention
 from meshfold.mesh.store.row_log import Row
 
 __all__ = ("Outbox", "Receipt")

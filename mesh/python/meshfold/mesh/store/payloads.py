@@ -13,7 +13,6 @@ import msgspec
 
 from meshfold.core import Event, Route
 from meshfold.core.errors import (
-    ConfigError,
     FrameRejected,
     MeshfoldError,
     PayloadGone,
@@ -26,13 +25,12 @@ from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.live import ChunkPart, ChunkQuery
+from meshfold.mesh.protocol.store import DURABLE_CHUNK, Declared, FetchChunk, chunk_id
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry import Envelope, Sections, unpack
 from meshfold.mesh.store.jetstream import NO_MESSAGE
 from meshfold.mesh.store.log import DurableLog
-from meshfold.mesh.store.messages import Declared, FetchChunk, chunk_id, from_document, to_document
 from meshfold.mesh.store.options import ShareOptions
-from meshfold.mesh.store.proofs import ASK_S
 from meshfold.security import Identity, Opened
 from meshfold.security.stored import chunk_address
 
@@ -47,8 +45,10 @@ class _Message(msgspec.Struct):
     data: bytes = b""
 
 
-class _Writer(msgspec.Struct):
-    identity: bytes = b""
+class _Delivery(msgspec.Struct):
+    """The broker's answer to a request for a message."""
+
+    message: _Message
 
 
 class StoredPayloads:
@@ -110,7 +110,7 @@ class StoredPayloads:
         except TimeoutError:
             raise TransportTimeout(
                 f"no chunk of a payload of {route.text} was stored for {timeout_s} s: {why}",
-                fix="call store_payload again; after an upgrade of the voters, restart this node first",
+                fix="call store_payload again",
                 subject=route.text,
                 timeout_s=timeout_s,
             ) from None
@@ -142,22 +142,20 @@ class StoredPayloads:
     async def _message(
         self, producer: bytes, query: ChunkQuery, after: int, timeout_s: float
     ) -> tuple[Identity, _Message] | None:
-        writer = _Writer()
+        identity = b""
 
         async def ask(reply: str) -> None:
-            args = to_document(FetchChunk(query, producer, after, reply.split(".", 2)[2]))
-            writer.identity = from_document(
-                await self._voters.ask("durable_chunk", args, ASK_S), _Writer
-            ).identity
+            nonlocal identity
+            request = FetchChunk(query, producer, after, reply.split(".", 2)[2])
+            identity = (await self._voters.ask(DURABLE_CHUNK, request)).identity
 
         try:
-            answer = await self._log.jetstream.receive(ask, query.route, timeout_s)
+            delivery = await self._log.jetstream.receive(ask, query.route, _Delivery, timeout_s)
         except MeshfoldError as error:
-            # Voters of an earlier version do not know the query.
-            if isinstance(error, PayloadGone | ConfigError) or error.fields.get("err_code") in NO_MESSAGE:
+            if isinstance(error, PayloadGone) or error.fields.get("err_code") in NO_MESSAGE:
                 return None
             raise
-        return Identity.parse(writer.identity), from_document(answer.get("message"), _Message)
+        return Identity.parse(identity), delivery.message
 
     async def _open(self, route: Route[Any], frame: bytes, writer: Identity) -> Opened:
         if (opened := await self._log.open(route, chunk_address(route.addr), frame, writer)) is None:

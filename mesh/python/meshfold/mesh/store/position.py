@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from meshfold.core.errors import DecodeError
-from meshfold.mesh.store.messages import Anchor
+from meshfold.mesh.protocol.store import Anchor
 
 __all__ = ("SOURCES_MAX", "TIMES", "Position", "Seen")
 

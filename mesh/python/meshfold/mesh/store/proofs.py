@@ -16,16 +16,14 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import DURABLE_PROVE, DURABLE_STATE, AskState, Proof, Prove, Writer
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry_reader import Delivery
-from meshfold.mesh.store.messages import Proof, Prove, Writer, from_document, to_document
 from meshfold.security import Grant, Identity
 from meshfold.security.stored import StoreCheckpoint
 
-__all__ = ("ASK_S", "Proofs", "learn_writer")
+__all__ = ("Proofs", "learn_writer")
 
-#: Timeout of a query to a voter, in seconds.
-ASK_S: Final = 5.0
 #: Seconds between two queries for a checkpoint that is not there yet.
 PENDING_S: Final = 0.25
 WRITERS_MAX: Final = 4096
@@ -63,8 +61,7 @@ class Proofs:
         """Ask the voters for the checkpoint of an entry. Raises as `VoterClient.ask`."""
         proof = Proof("more", after=seq)
         while proof.result == "more":
-            query = to_document(Prove(address.text, writer, seq, proof.after))
-            proof = from_document(await self._voters.ask("durable_prove", query, ASK_S), Proof)
+            proof = await self._voters.ask(DURABLE_PROVE, Prove(address.text, writer, seq, proof.after))
         if proof.writer is not None:
             self.learn(proof.writer)
         return proof
@@ -72,9 +69,7 @@ class Proofs:
     async def report_gap(self, address: str, after_seq: int) -> None:
         """Tell the voters that events are missing behind an entry, so that they check the route. Failures are ignored."""
         with contextlib.suppress(MeshfoldError):
-            await self._voters.ask_once(
-                "durable_state", {"route": address, "gap_after": after_seq}, PENDING_S
-            )
+            await self._voters.ask_once(DURABLE_STATE, AskState(address, gap_after=after_seq), PENDING_S)
 
     async def checkpoint(self, address: Address, writer: bytes, entry: Delivery) -> StoreCheckpoint | None:
         """Return the checkpoint that names an entry, or None if there will be none. Waits for the voters.

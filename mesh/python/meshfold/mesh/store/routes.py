@@ -17,6 +17,8 @@ from meshfold.mesh.live import Bridge, OutgoingBridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.history import HistoryRead
@@ -24,7 +26,6 @@ from meshfold.mesh.store.incoming import DurableRead
 from meshfold.mesh.store.latest import LatestRead
 from meshfold.mesh.store.local_store import LocalStore
 from meshfold.mesh.store.log import DurableLog
-from meshfold.mesh.store.messages import Acknowledge, from_document
 from meshfold.mesh.store.options import ReadOptions, ShareOptions
 from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
@@ -63,7 +64,7 @@ class DurableRoutes:
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))
-        handlers.answers("durable_acknowledge", self._acknowledge)
+        handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
 
     def share(
         self,
@@ -172,8 +173,7 @@ class DurableRoutes:
                 item=route.text,
             )
 
-    async def _acknowledge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        query = from_document(args, Acknowledge)
+    async def _acknowledge(self, sender: Identity, query: Acknowledge) -> Nothing:
         # A reader of metadata does not have the events, and only a link knows what another site has.
         book = self._runtime.book
         address = Address.parse(query.route)
@@ -182,7 +182,7 @@ class DurableRoutes:
         )
         if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
             self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
-        return {}
+        return NOTHING
 
 
 async def _close_together(bridges: Mapping[str, Bridge]) -> None:

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, GrantDenied, MeshfoldError, StoreDamaged, StoreUnavailable
+from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
 from meshfold.mesh.store.entry_reader import RETRY_S
 from meshfold.mesh.store.log import DurableLog
-from meshfold.mesh.store.messages import Declared
 from meshfold.mesh.store.outbox import Outbox, Receipt
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.row_log import Row

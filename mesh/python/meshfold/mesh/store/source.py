@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any, Literal, Protocol
 
 from meshfold.core import Route
+from meshfold.mesh.protocol.store import RouteState
 from meshfold.mesh.store.follower import Follower
-from meshfold.mesh.store.messages import RouteState
 from meshfold.mesh.store.position import Position
 
 __all__ = ("Source",)

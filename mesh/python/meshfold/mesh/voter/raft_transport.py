@@ -25,7 +25,7 @@ from meshfold.mesh.rpc.sealed_messages import Introduced, open_message
 from meshfold.mesh.voter.raft_channels import RaftChannels
 from meshfold.security import Identity
 from meshfold.security.channel import REQUEST
-from meshfold.security.frame import Header
+from meshfold.security.frame import SENDER_TAG, Header
 
 __all__ = ("RaftTransport", "raft_id")
 
@@ -175,7 +175,7 @@ class RaftTransport:
         :raises FrameRejected: with reason `kind` or `member`, or as `Header.parse`
         """
         if data.startswith(REQUEST):
-            tag = data[16:24]
+            tag = data[SENDER_TAG]
         elif (header := Header.parse(Introduced.parse(data).sealed)).kind is FrameKind.CONSENSUS:
             tag = header.sender_tag
         else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, GrantDenied, WiringError
@@ -11,7 +11,6 @@ from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
-from meshfold.mesh.store.messages import from_document, to_document
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.security import Identity
@@ -33,9 +32,8 @@ class SiteHandlers:
         self._control = control
         self._catalog = Catalog(control.log)
 
-    async def vouch(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def vouch(self, sender: Identity, query: Vouch) -> Vouched:
         """Answer `site_vouch`. See `Vouchers.write`."""
-        query = from_document(args, Vouch)
         address = Address.parse(query.route)
         issuer = self._control.authority.issuer
         recipient = await self._recipient(sender, address, query.recipient)
@@ -45,11 +43,11 @@ class SiteHandlers:
             else:
                 voucher = self._write(address, query, recipient)
         except FrameRejected as error:
-            return to_document(Vouched(refused=error.reason))
+            return Vouched(refused=error.reason)
         self._runtime.audit.note(
             sender.name, "export", address.short, True, f"invitation {recipient.invitation}"
         )
-        return to_document(Vouched(voucher))
+        return Vouched(voucher)
 
     async def _recipient(self, sender: Identity, address: Address, raw: bytes) -> Recipient:
         """Return the voters that the sender may carry a route to. A link keeps its first ones, so a used token is worthless."""
@@ -95,9 +93,8 @@ class SiteHandlers:
             mirror=mirror_of(address, recipient.name).addr,
         )
 
-    async def open(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def open(self, sender: Identity, query: OpenVoucher) -> Keys:
         """Answer `site_open`. See `Vouchers.open`."""
-        query = from_document(args, OpenVoucher)
         mirror = Address.parse(query.mirror)
         wanted = {"m": Action.META_READ}
         if query.payloads:
@@ -116,5 +113,5 @@ class SiteHandlers:
         try:
             keys = Voucher.check(query.voucher).open(self._control.authority.issuer, mirror)
         except FrameRejected as error:
-            return to_document(Keys(refused=error.reason))
-        return to_document(Keys({key_class: keys[key_class] for key_class in wanted}))
+            return Keys(refused=error.reason)
+        return Keys({key_class: keys[key_class] for key_class in wanted})

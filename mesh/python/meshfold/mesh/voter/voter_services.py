@@ -13,6 +13,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -82,8 +83,8 @@ class VoterServices:
         )
         grants = GrantHandlers(runtime, requester, responder, leader, control)
         MemberHandlers(runtime, leader, control, grants.revoking)
-        leader.answers("site_vouch", lambda sender, args: self._sites(control).vouch(sender, args))
-        leader.answers("site_open", lambda sender, args: self._sites(control).open(sender, args))
+        leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))
+        leader.serve(SITE_OPEN, lambda sender, query: self._sites(control).open(sender, query))
         self.keys = KeyHandlers(runtime, requester, leader, control, policy_sync, clock_check)
         self.admissions = Admissions(runtime, voter_client, leader, control, grants)
         self._issuers = FormerIssuers(runtime, control, grants.revoking)

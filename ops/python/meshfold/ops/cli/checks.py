@@ -69,8 +69,8 @@ def run_checks(call: Call, monitor: str | None = None) -> list[dict[str, Any]]:
     except MeshfoldError as error:
         checks.append(check("mesh", False, error.what, error.fix))
         return checks
-    if facts is not None and (config := facts.get("jetstream", {}).get("config")):
-        found = replace(found, store={**found.store, "config": config})
+    if facts is not None and found.store is not None and (config := facts.get("jetstream", {}).get("config")):
+        found = replace(found, store=found.store.with_config(config))
     checks += [*member_checks(found), voters_check(found)]
     checks += [server_check(found), store_check(found), fence_check(found), login_check(found)]
     checks += [clock_check(found), plaintext_check(found)]

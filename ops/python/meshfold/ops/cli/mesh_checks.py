@@ -18,7 +18,7 @@ from meshfold.mesh.protocol.flow_totals import backlog_text, backlogs_of, behind
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.ops.cli.ask_all import ask_status, unanswered
 from meshfold.ops.cli.groups import groups_of, problems_of
-from meshfold.ops.cli.store_check import inspect_store, judge_store
+from meshfold.ops.cli.store_check import StoreState, inspect_store, judge_store
 from meshfold.security import CLOCK_MS_MAX
 
 __all__ = (
@@ -81,8 +81,8 @@ class MeshState:
     voters: tuple[str, ...] = ()
     #: how far the clock of this machine is ahead of each voter's, ms
     clock_offsets: Mapping[str, int] = field(default_factory=dict[str, int])
-    #: see `inspect_store`
-    store: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    #: None if nobody was asked
+    store: StoreState | None = None
     #: answers to `flow` by node
     flows: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
@@ -140,7 +140,7 @@ def server_check(found: MeshState) -> dict[str, Any]:
 
 def store_check(found: MeshState) -> dict[str, Any]:
     """Report which failures durable routes survive. A mesh works without JetStream, so this only warns."""
-    detail, fix = judge_store(found.server, found.store)
+    detail, fix = judge_store(found.server, found.store) if found.store else ("not asked", "")
     return check("store", True, detail, fix, warn=bool(fix))
 
 

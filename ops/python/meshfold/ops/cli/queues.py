@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
+import msgspec
 import typer
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.protocol.elections import WORK_LIST, WithTask
 from meshfold.ops.cli.options import Call, on_mesh
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
+    from meshfold.mesh.protocol.queues import QueueSnapshot
 
 __all__ = ("app",)
 
@@ -18,31 +23,59 @@ Name = Annotated[str, typer.Argument(help="the name of the queue")]
 ASK_S = 8.0
 
 
-async def _snapshot(node: Any, name: str) -> dict[str, Any]:
-    import msgspec
+class _Listing(NamedTuple):
+    """The queues that answered, and a text for each that did not."""
 
-    return dict(msgspec.to_builtins(await node.session.failover.queues.host_of(name).snapshot(ASK_S)))
+    queues: list[QueueSnapshot]
+    silent: list[str]
 
 
-async def _all(node: Any) -> dict[str, Any]:
+async def _all(node: Node) -> _Listing:
     import asyncio
 
-    found: dict[str, Any] = {"queues": [], "silent": []}
+    queues: list[QueueSnapshot] = []
+    silent: list[str] = []
 
     async def add(name: str) -> None:
         try:
-            row = await _snapshot(node, name)
-            del row["dead_letters"]
-            found["queues"].append(row)
+            queues.append(await node.admin.queue(name).snapshot(ASK_S))
         except MeshfoldError as error:
-            found["silent"].append(f"{name}: {error.what}")
+            silent.append(f"{name}: {error.what}")
 
     await asyncio.gather(*map(add, (await node.query(WORK_LIST, WithTask("queue"))).works))
-    return {"queues": sorted(found["queues"], key=lambda row: row["name"]), "silent": sorted(found["silent"])}
+    return _Listing(sorted(queues, key=lambda queue: queue.name), sorted(silent))
 
 
-def _depth(queue: dict[str, Any]) -> str:
-    return f"{queue['depth']}{'+' if queue['depth'] >= queue['capacity'] else ''}"
+def _depth(queue: QueueSnapshot) -> str:
+    return f"{queue.depth}{'+' if queue.depth >= queue.capacity else ''}"
+
+
+def _listing_lines(listing: _Listing) -> list[str]:
+    if not listing.queues and not listing.silent:
+        return ["no queue runs"]
+    lines = [f"{'QUEUE':<24} {'NODE':<16} {'JOBS':>7} {'CONSUMERS':>10} {'DONE':>10} {'DEAD':>6}"]
+    for queue in listing.queues:
+        members = sum(len(group.members) for group in queue.groups)
+        done = sum(group.acks for group in queue.groups)
+        lines.append(
+            f"{queue.name:<24} {queue.node:<16} {_depth(queue):>7} {members:>10} {done:>10} {queue.dead:>6}"
+        )
+    return lines + listing.silent
+
+
+def _queue_lines(queue: QueueSnapshot) -> list[str]:
+    lines = [
+        f"{queue.name} runs on {queue.node}: {_depth(queue)} jobs of {queue.route}, the oldest for {queue.oldest_age:.1f} s",
+        ", ".join(f"{count} {what}" for what, count in queue.counters.items()) or "no jobs so far",
+    ]
+    for group in queue.groups:
+        lines.append(
+            f"group {group.name}: {group.waiting} waiting, {group.leased} leased, {group.acks} acks,"
+            f" {group.redeliveries} redeliveries, {group.poisoned} poisoned"
+        )
+        lines += [f"  {member}" for member in group.members]
+    lines.append(f"dead letters: {queue.dead}")
+    return lines + [f"  {letter.job}  {letter.reason}" for letter in queue.dead_letters]
 
 
 @app.command("ls")
@@ -52,20 +85,12 @@ def ls(call: Call) -> None:
 
     Example: meshfold queue ls
     """
-
-    def lines(found: dict[str, Any]) -> list[str]:
-        out = [f"{'QUEUE':<24} {'NODE':<16} {'JOBS':>7} {'CONSUMERS':>10} {'DONE':>10} {'DEAD':>6}"]
-        for row in found["queues"]:
-            members = sum(len(group["members"]) for group in row["groups"])
-            done = sum(group["acks"] for group in row["groups"])
-            out.append(
-                f"{row['name']:<24} {row['node']:<16} {_depth(row):>7} {members:>10} {done:>10} {row['dead']:>6}"
-            )
-        return [*out, *found["silent"]] if found["queues"] or found["silent"] else ["no queue runs"]
-
-    document = call.run(_all)
-    call.emit(document, lines)
-    raise typer.Exit(ExitCode.DOES_NOT_HOLD if document["silent"] else ExitCode.HOLDS)
+    listing = call.run(_all)
+    rows = [msgspec.to_builtins(queue) for queue in listing.queues]
+    for row in rows:
+        del row["dead_letters"]
+    call.emit({"queues": rows, "silent": listing.silent}, lambda _: _listing_lines(listing))
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if listing.silent else ExitCode.HOLDS)
 
 
 @app.command()
@@ -75,20 +100,7 @@ def show(call: Call, name: Name) -> None:
 
     Example: meshfold queue show thumbnails
     """
-
-    def lines(found: dict[str, Any]) -> list[str]:
-        out = [
-            f"{name} runs on {found['node']}: {_depth(found)} jobs of {found['route']}, the oldest for {found['oldest_age']:.1f} s",
-            ", ".join(f"{count} {what}" for what, count in found["counters"].items()) or "no jobs so far",
-        ]
-        for group in found["groups"]:
-            figures = ("waiting", "leased", "acks", "redeliveries", "poisoned")
-            out.append(f"group {group['name']}: " + ", ".join(f"{group[what]} {what}" for what in figures))
-            out += [f"  {member}" for member in group["members"]]
-        out.append(f"dead letters: {found['dead']}")
-        return out + [f"  {one['job']}  {one['reason']}" for one in found["dead_letters"]]
-
-    call.emit(call.run(lambda node: _snapshot(node, name)), lines)
+    call.emit(call.run(lambda node: node.admin.queue(name).snapshot(ASK_S)), _queue_lines)
 
 
 @app.command()
@@ -102,6 +114,6 @@ def redrive(
 
     Example: meshfold queue redrive thumbnails
     """
-    count = call.run(lambda node: node.session.failover.queues.host_of(name).redrive(job or None, ASK_S))
-    call.emit({"queue": name, "redriven": count}, lambda found: [f"jobs back in {name}: {count}"])
+    count = call.run(lambda node: node.admin.queue(name).redrive(job or None, ASK_S))
+    call.emit({"queue": name, "redriven": count}, lambda _: [f"jobs back in {name}: {count}"])
     raise typer.Exit(ExitCode.DOES_NOT_HOLD if count < len(set(job or ())) else ExitCode.HOLDS)

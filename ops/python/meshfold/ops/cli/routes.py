@@ -9,14 +9,19 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from itertools import groupby
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.protocol.flow_totals import backlog_text, backlogs_of, behind_text, reader_of, totals_of
+from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STATE, AskState, Purge, RouteState
 from meshfold.ops.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
 from meshfold.ops.cli.options import Call, on_mesh
+
+if TYPE_CHECKING:
+    from meshfold.mesh import Node
 
 __all__ = ("LOAD_S", "app", "find_route")
 
@@ -69,21 +74,21 @@ async def _find(node: Any, text: str) -> dict[str, Any]:
     return {
         "route": address.short,
         "address": address.text,
-        "schema": state["schema"],
-        "secrecy": state["secrecy"],
+        "schema": state.schema,
+        "secrecy": state.secrecy,
         "node": None,
         "owners": {},
         "silent": catalog["silent"],
     }
 
 
-async def _stored(node: Any, text: str) -> dict[str, Any]:
-    """What the voters know of a durable route; nothing of another route, or if they do not say."""
+async def _stored(node: Node, text: str) -> RouteState | None:
+    """What the voters know of a durable route; None for another route, or if they do not say."""
     try:
         async with asyncio.timeout(2 * ASK_S):
-            return dict(await node.session.voter_client.ask("durable_state", {"route": text}, ASK_S))
+            return (await node.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
     except (MeshfoldError, TimeoutError):
-        return {}
+        return None
 
 
 async def _describe(node: Any, text: str) -> dict[str, Any]:
@@ -94,8 +99,8 @@ async def _describe(node: Any, text: str) -> dict[str, Any]:
         row = {key: row[key] for key in row if key not in ("direction", "live", "published")} | {"node": None}
     if not (state := await _stored(node, text)):
         return row
-    stored = {"events": state["events"], "size_bytes": state["size_bytes"]}
-    return row | {"contract": state["contract"], "keep": state["retention"], "stored": stored}
+    stored = {"events": state.events, "size_bytes": state.size_bytes}
+    return row | {"contract": state.contract, "keep": msgspec.to_builtins(state.retention), "stored": stored}
 
 
 async def _with_readers(node: Any, text: str) -> dict[str, Any]:
@@ -136,7 +141,7 @@ async def find_route(node: Any, text: str) -> tuple[Route[Any], dict[str, Any]]:
     """Return a route with the schema that its owner names, and the options of `Node.read` that give its current values."""
     row = await _find(node, text)
     is_live = row["owners"] and row["published"] and row.get("live", True)
-    state = {} if is_live else await _stored(node, text)
+    state = None if is_live else await _stored(node, text)
     return _route_of(row), _read_options(state) if state else {}
 
 
@@ -144,8 +149,8 @@ def _route_of(row: dict[str, Any]) -> Route[Any]:
     return Route(Address.parse(row["address"]), Schema.from_descriptor(row["schema"]), row["secrecy"])
 
 
-def _read_options(state: dict[str, Any]) -> dict[str, Any]:
-    is_short = state["contract"] == "latest" or state["size_bytes"] <= SEARCH_BYTES_MAX
+def _read_options(state: RouteState) -> dict[str, Any]:
+    is_short = state.contract == "latest" or state.size_bytes <= SEARCH_BYTES_MAX
     return {"contract": "latest"} if is_short else {"since": "last"}
 
 
@@ -160,7 +165,7 @@ async def _latest_events(node: Any, row: dict[str, Any]) -> list[dict[str, Any]]
     if events := await ask(*row["owners"]):
         return events
     try:
-        state = await node.session.voter_client.ask("durable_state", {"route": text}, ASK_S)
+        state = (await node.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
     except MeshfoldError:
         # Without the voters, nobody can say that there is no event.
         if row["node"] and (events := await ask(row["node"])):
@@ -230,10 +235,8 @@ def purge(
             f"this removes every stored event of {route}", fix="confirm it with --yes", item="--yes"
         )
     call.emit(
-        call.run(
-            lambda node: node.session.voter_client.ask_once("durable_purge", {"route": route}, 5 * ASK_S)
-        ),
-        lambda found: [f"removed about {found['events']} events of {found['route']}"],
+        call.run(lambda node: node.query(DURABLE_PURGE, Purge(route))),
+        lambda purged: [f"removed about {purged.events} events of {purged.route}"],
     )
 
 

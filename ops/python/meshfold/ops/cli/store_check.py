@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Final
 
+import msgspec
 from meshfold.core.errors import MeshfoldError, StoreUnavailable, TransportTimeout
+from meshfold.mesh import Node
+from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import StoreSummary
 from meshfold.mesh.transport import NatsTransport
 
-__all__ = ("inspect_store", "judge_store")
+__all__ = ("StoreState", "inspect_store", "judge_store")
 
 ASK_S: Final = 3.0
 #: Earlier servers go on after an error of the disk, and can lose what they acknowledge then.
@@ -23,46 +26,80 @@ SYNC_S_MAX: Final = 10.0
 SETTINGS: Final = "$SYS.REQ.SERVER.PING.JSZ"
 
 
-async def inspect_store(node: Any) -> dict[str, Any]:
-    """Return what the voters know of the stream, or `error`; and the server's `config` if this machine may ask for it."""
+class _ServerConfig(msgspec.Struct):
+    """The settings of JetStream that decide what survives."""
+
+    sync_always: bool = False
+    sync_interval_ns: float = msgspec.field(default=0, name="sync_interval")
+    strict: bool = False
+
+
+class _JetStreamInfo(msgspec.Struct):
+    config: _ServerConfig
+
+
+class _ServerAnswer(msgspec.Struct):
+    data: _JetStreamInfo
+
+
+@dataclass(frozen=True, slots=True)
+class StoreState:
+    """What is known of the store."""
+
+    #: from a voter, or the error that it answered with
+    summary: StoreSummary | MeshfoldError
+    #: None unless this machine may ask the server for it
+    config: _ServerConfig | None = None
+
+    def with_config(self, monitored: object) -> StoreState:
+        """Return it with the settings that the server's monitoring page shows, unless they are malformed."""
+        try:
+            return StoreState(self.summary, msgspec.convert(monitored, _ServerConfig))
+        except msgspec.ValidationError:
+            return self
+
+
+async def inspect_store(node: Node) -> StoreState:
+    """Ask a voter about the stream, and the server about its settings."""
     try:
-        found: dict[str, Any] = await node.session.voter_client.ask_once("durable_store", {}, ASK_S)
+        summary = await node.admin.store()
     except MeshfoldError as error:
-        return {"error": str(error), "down": isinstance(error, StoreUnavailable | TransportTimeout)}
+        return StoreState(error)
     try:
-        return found | {"config": await _server_config(node.session.runtime)}
-    except (MeshfoldError, ValueError, LookupError, TypeError):
-        return found
+        return StoreState(summary, await _server_config(node.admin.context))
+    except (MeshfoldError, ValueError):
+        return StoreState(summary)
 
 
-async def _server_config(runtime: Runtime) -> dict[str, Any]:
-    context = runtime.context
+async def _server_config(context: Context) -> _ServerConfig | None:
     inbox = f"_INBOX.{os.urandom(8).hex()}"
     if context.authority_dir is None or context.login is not None:
-        return {}
+        return None
     login = AuthorityFolder.open(context.authority_dir).system_login(inbox, SETTINGS)
     if login is None:
-        return {}
+        return None
     transport = NatsTransport(context.url, name="doctor", login=login.over(context.tls), inbox_prefix=inbox)
     try:
         await transport.connect()
-        return dict(
-            json.loads((await transport.request(SETTINGS, b"", timeout_s=ASK_S)).data)["data"]["config"]
-        )
+        answer = await transport.request(SETTINGS, b"", timeout_s=ASK_S)
+        return msgspec.json.decode(answer.data, type=_ServerAnswer).data.config
     finally:
         await transport.close()
 
 
-def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[str, str]:
+def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, str]:
     """Return what the store survives, and what should be changed, which is empty while no route is durable."""
-    if "error" in store:
+    store = state.summary
+    if isinstance(store, MeshfoldError):
         fix = "check that a voter and most of the NATS servers run, or all of them if one has an empty disk"
-        return f"not available: {store['error']}", fix if store.get("down") else ""
-    config = store.get("config", {})
+        return f"not available: {store}", fix if isinstance(
+            store, StoreUnavailable | TransportTimeout
+        ) else ""
+    config = state.config or _ServerConfig()
     fixes = list[str]()
-    replicas = store.get("replicas") or (3 if server.get("cluster") else 1)
-    parts = [f"{store['routes']} durable routes and states of tasks survive a crash of the server"]
-    if away := store.get("away"):
+    replicas = store.replicas or (3 if server.get("cluster") else 1)
+    parts = [f"{store.routes} durable routes and states of tasks survive a crash of the server"]
+    if away := store.away:
         parts.append(f"only {replicas - len(away)} of {replicas} replicas are left")
         # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
         which = "that is missing" if any(" " in name for name in away) else ", ".join(away)
@@ -76,10 +113,10 @@ def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[st
         parts.append(
             f"replicas {replicas}: storing stops while a server is down, and a lost disk is refilled from outboxes"
         )
-        fixes += [f"nats stream edit {store['stream']} --replicas 3"] if server.get("cluster") else []
-    if config.get("sync_always"):
+        fixes += [f"nats stream edit {store.stream} --replicas 3"] if server.get("cluster") else []
+    if config.sync_always:
         parts.append("sync_interval always survives a power failure")
-    elif sync_s := config.get("sync_interval", 0) / 1e9:
+    elif sync_s := config.sync_interval_ns / 1e9:
         parts.append(
             f"sync_interval {sync_s:g}s: a power failure loses up to that much, which outboxes refill"
         )
@@ -91,9 +128,9 @@ def judge_store(server: Mapping[str, Any], store: Mapping[str, Any]) -> tuple[st
     if tuple(map(int, re.findall(r"\d+", str(server.get("version")))[:3])) < VERSION_MIN:
         parts.append(f"version {server.get('version')} may lose events after an error of the disk")
         fixes.append(f"use nats-server {'.'.join(map(str, VERSION_MIN))} or newer")
-    if config and not config.get("strict"):
+    if state.config is not None and not config.strict:
         parts.append("strict is false: the owner of any route can purge the whole store")
         fixes.append("remove `strict: false` from the server's jetstream block")
-    if store["losses"]:
-        parts.append(f"times that the broker has lost stored data: {store['losses']}")
-    return "; ".join(parts), "; ".join(fixes) if store["routes"] else ""
+    if store.losses:
+        parts.append(f"times that the broker has lost stored data: {store.losses}")
+    return "; ".join(parts), "; ".join(fixes) if store.routes else ""

@@ -12,12 +12,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 import msgspec
 
 from meshfold.consensus import RaftLog
-from meshfold.mesh.store.messages import Anchor, Retention, Writer
+from meshfold.mesh.protocol.store import Anchor, Retention, Writer
 from meshfold.mesh.voter.credential_renewal import GRANTS, logged_grant
 from meshfold.mesh.voter.policy_store import POLICY_KEY
 from meshfold.mesh.voter.store.usage import Usage
@@ -50,8 +50,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
 
     contract: str
     retention: Retention
-    schema: dict[str, Any]
-    secrecy: str
+    schema: dict[str, object]
+    secrecy: Literal["sealed", "group", "none"]
     #: the writers' tickets are derived from it; it decrypts nothing
     secret: bytes
     #: the node that declared it first

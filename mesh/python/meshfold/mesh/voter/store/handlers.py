@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -20,24 +20,49 @@ from meshfold.mesh.member.authorization import grants_about, require_action, req
 from meshfold.mesh.member.enrolment.link_grants import carried, carries
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import JOURNALS, TaskName
+from meshfold.mesh.protocol.call import Nothing
+from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
-from meshfold.mesh.rpc.responder import Handlers
-from meshfold.mesh.store.messages import (
+from meshfold.mesh.protocol.store import (
+    DURABLE_CHECK,
+    DURABLE_CHUNK,
+    DURABLE_DECLARE,
+    DURABLE_FOLLOW,
+    DURABLE_GENERATION,
+    DURABLE_PROVE,
+    DURABLE_PURGE,
+    DURABLE_ROUTES,
+    DURABLE_STATE,
+    DURABLE_STORE,
+    DURABLE_TRIM,
+    AskGeneration,
+    AskState,
     Check,
     Checked,
+    ChunkWriter,
     Declare,
+    Declared,
     FetchChunk,
     Follow,
     Following,
+    Generation,
+    ListedRoute,
+    ListRoutes,
     Proof,
     Prove,
+    Purge,
+    Purged,
+    Retention,
+    RoutePage,
     RouteState,
+    StateAnswer,
+    StoreSummary,
     Trim,
+    Trimmed,
     Writer,
     chunk_id,
-    from_document,
-    to_document,
 )
+from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.store.catalog import Catalog, RouteRecord
 from meshfold.mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold.mesh.voter.store.keeper import StreamKeeper
@@ -80,17 +105,17 @@ class StoreHandlers:
         self._scrubber = Scrubber(runtime, self._keeper, self._stream)
         self.consumer_check = ConsumerCheck(runtime, log, self._catalog, self._stream)
         self._consumers: dict[bytes, set[str]] = {}
-        handlers.answers("durable_declare", self.declare)
-        handlers.answers("durable_follow", self.follow)
-        handlers.answers("durable_chunk", self.chunk)
-        handlers.answers("durable_prove", self.prove)
-        handlers.answers("durable_state", self.state)
-        handlers.answers("durable_routes", self.routes)
-        handlers.answers("durable_generation", self.generation)
-        handlers.answers("durable_check", self.check)
-        handlers.answers("durable_trim", self.trim)
-        handlers.answers("durable_purge", self.purge)
-        handlers.answers("durable_store", self.store)
+        handlers.serve(DURABLE_DECLARE, self.declare)
+        handlers.serve(DURABLE_FOLLOW, self.follow)
+        handlers.serve(DURABLE_CHUNK, self.chunk)
+        handlers.serve(DURABLE_PROVE, self.prove)
+        handlers.serve(DURABLE_STATE, self.state)
+        handlers.serve(DURABLE_ROUTES, self.routes)
+        handlers.serve(DURABLE_GENERATION, self.generation)
+        handlers.serve(DURABLE_CHECK, self.check)
+        handlers.serve(DURABLE_TRIM, self.trim)
+        handlers.serve(DURABLE_PURGE, self.purge)
+        handlers.serve(DURABLE_STORE, self.store)
 
     def start(self, scope: Scope) -> None:
         """Keep the stream from now on, whenever this voter leads."""
@@ -109,9 +134,9 @@ class StoreHandlers:
         """Note the time of new revocations."""
         self._revocations.notice()
 
-    def _require(self, sender: Identity, action: Action, route: object) -> Address:
+    def _require(self, sender: Identity, action: Action, route: str) -> Address:
         """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
-        address = Address.parse(str(route))
+        address = Address.parse(route)
         book = self._runtime.book
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         owns = any(one.actions & Action.OWN and matches(one.pattern, address) for one in held)
@@ -120,25 +145,20 @@ class StoreHandlers:
         book.require(sender.tag, Action.OWN if owns else action, address)
         return address
 
-    async def declare(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def declare(self, sender: Identity, query: Declare) -> Declared:
         """Answer `durable_declare`. See `DurableLog.declare`."""
-        query = from_document(args, Declare)
         address = self._require(sender, Action.OWN, query.route)
         text = address.text
         async with self._keeper.checked(text) as ledger:
             known = ledger.routes.get(text)
             self._check_limits(sender, ledger, text)
             record = self._record(sender, query, known)
-            if (
-                known is None
-                or known.retention.size_bytes != record.retention.size_bytes
-                or not self._stream.is_updated
-            ):
+            if known is None or known.retention.size_bytes != record.retention.size_bytes:
                 await self._reserve(ledger, ledger.routes | {text: record})
             await self._catalog.put_route(text, record)
             ledger.routes[text] = record
             await self._catalog.put_writer(text, sender.tag, self._writer(sender, address))
-            return to_document(ledger.declared(text, sender.tag))
+            return ledger.declared(text, sender.tag)
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
         grants = sorted(self._runtime.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
@@ -177,7 +197,7 @@ class StoreHandlers:
         secret, founder = (os.urandom(32), sender.tag) if known is None else (known.secret, known.founder)
         return RouteRecord(
             query.contract,
-            query.retention,
+            Retention(*msgspec.structs.astuple(query.retention)),
             schema,
             query.secrecy,
             secret,
@@ -186,10 +206,9 @@ class StoreHandlers:
             token.number,
         )
 
-    async def follow(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def follow(self, sender: Identity, query: Follow) -> Following:
         """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
         runtime = self._runtime
-        query = from_document(args, Follow)
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
@@ -212,7 +231,7 @@ class StoreHandlers:
         )
         states = {one.text: state for one in addresses if (state := self._state(one.text)) is not None}
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
-        return to_document(Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:]))
+        return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
 
     async def _admit_consumer(self, stream: str, sender: Identity, inbox: str) -> None:
         names = self._consumers.setdefault(sender.tag, set())
@@ -224,13 +243,12 @@ class StoreHandlers:
             )
         names.add(self._stream.consumer_name(sender.tag, inbox))
 
-    async def chunk(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
         """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.
 
         :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which only the owner enforces
         """
         runtime = self._runtime
-        query = from_document(args, FetchChunk)
         address = Address.parse(query.chunk.route)
         chunk = query.chunk
         decision = authorize(runtime.book, sender, address, Reference.parse(chunk.reference))
@@ -244,7 +262,7 @@ class StoreHandlers:
         await self._stream.send_message(
             head.stream, subject, query.after, f"{runtime.subjects.inbox(sender.tag)}.{query.inbox}"
         )
-        return {"identity": writer.identity}
+        return ChunkWriter(writer.identity)
 
     def _usage(self, address: str) -> Usage:
         if (ledger := self._keeper.current) is not None and address in ledger.routes:
@@ -260,68 +278,62 @@ class StoreHandlers:
         declared = record.contract, record.retention, record.schema, record.secrecy, record.token
         return RouteState(*declared, usage.events, usage.size_bytes, usage.expired_seq, usage.mark)
 
-    async def state(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `durable_state`: contract, retention and usage of a route; nothing if it is not durable.
-
-        With `gap_after`, the sender misses events behind that entry.
-        """
-        address = self._require(sender, Action.META_READ, args.get("route"))
+    async def state(self, sender: Identity, query: AskState) -> StateAnswer:
+        """Answer `durable_state`: contract, retention and usage of a route."""
+        address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         state = self._state(address.text)
-        if state is not None and isinstance(gap := args.get("gap_after"), int) and gap >= state.expired_seq:
+        if state is not None and query.gap_after is not None and query.gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
-        return {} if state is None else to_document(state)
+        return StateAnswer(state)
 
-    async def routes(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
         """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""
         book = self._runtime.book
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         patterns = {one.pattern for one in held if one.actions & Action.META_READ}
         patterns.update(carried(book.grants_of(sender.tag)))
-        return {
-            "routes": {
-                text: (record.contract, record.secrecy)
-                for text, record in self._catalog.routes().items()
-                if any(pattern_covers(pattern, text) for pattern in patterns)
-            }
-        }
+        listed = [
+            ListedRoute(address, record.contract, record.secrecy)
+            for address, record in sorted(self._catalog.routes().items())
+            if address > query.after and any(pattern_covers(pattern, address) for pattern in patterns)
+        ]
+        return RoutePage(listed[:PAGE_ROUTES_MAX], more=len(listed) > PAGE_ROUTES_MAX)
 
-    async def generation(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def generation(self, sender: Identity, query: AskGeneration) -> Generation:
         """Answer `durable_generation`."""
-        self._require(sender, Action.META_READ, args.get("route"))
-        return {"generation": (await self._keeper.ledger()).head.generation}
+        self._require(sender, Action.META_READ, query.route)
+        return Generation((await self._keeper.ledger()).head.generation)
 
-    async def check(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def check(self, sender: Identity, query: Check) -> Checked:
         """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
-        entries = from_document(args, Check).entries
         lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):
             require_admin(self._runtime.book, sender, "check the store")
-        for route in {one[0] for one in entries}:
+        for route in {entry.route for entry in query.entries}:
             self._require(sender, Action.OWN, route)
         await self._keeper.check()
         ledger = await self._keeper.ledger()
         head = ledger.head
         counted = ledger.counted
-        for route, seq, digest in entries:
-            if route not in lost and await ledger.lacks(route, seq, digest):
-                lost.append(route)
-        return to_document(Checked(head.generation, lost, counted.seq, head.counted.seq))
+        for entry in query.entries:
+            if entry.route not in lost and await ledger.lacks(entry.route, entry.seq, entry.digest):
+                lost.append(entry.route)
+        return Checked(head.generation, lost, counted.seq, head.counted.seq)
 
-    async def prove(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def prove(self, sender: Identity, query: Prove) -> Proof:
         """Answer `durable_prove`: the writer of an entry, and the checkpoint that should name it."""
-        query = from_document(args, Prove)
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         ledger = await self._keeper.ledger()
         writer = self._catalog.writer(address.text, query.producer)
         if writer is None:
-            return to_document(Proof("none"))
+            return Proof("none")
         identity = Identity.parse(writer.identity)
         # Its grants may have been renewed since it declared the route.
         renewed = self._writer(identity, address)
         proof = await self._search(ledger, address, identity, query)
-        return to_document(msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer))
+        return msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer)
 
     async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: Prove) -> Proof:
         name = ledger.head.stream
@@ -348,9 +360,8 @@ class StoreHandlers:
         pending = signed < query.seq <= (await self._stream.info(name)).state.last_seq
         return Proof("pending" if pending else "none")
 
-    async def trim(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def trim(self, sender: Identity, query: Trim) -> Trimmed:
         """Answer `durable_trim`: an owner removes the older entries of its route."""
-        query = from_document(args, Trim)
         address = self._require(sender, Action.OWN, query.route).text
         async with self._keeper.checked(address) as ledger:
             end = (await self._stream.info(ledger.head.stream)).state.last_seq + 1
@@ -361,14 +372,14 @@ class StoreHandlers:
             )
             if valid:
                 await ledger.trim(address, query.before_seq, query.mark)
-            return {"done": valid}
+            return Trimmed(valid)
 
-    async def purge(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def purge(self, sender: Identity, query: Purge) -> Purged:
         """Answer `durable_purge`: an administrator removes everything of a route, and frees its space.
 
         :raises WiringError: if the route is not durable
         """
-        address = Address.parse(str(args.get("route")))
+        address = Address.parse(query.route)
         require_admin(self._runtime.book, sender, "purge a durable route", (address.text,))
         await self._catalog.lead()
         state = self._state(address.text)
@@ -381,7 +392,7 @@ class StoreHandlers:
                 )
                 await ledger.remove(address.text)
                 await self._reserve(ledger, ledger.routes)
-        return {"route": address.short, "events": state.events, "size_bytes": state.size_bytes}
+        return Purged(address.short, state.events, state.size_bytes)
 
     def journals(self) -> list[str]:
         """Return the addresses of the journals of all tasks if this voter leads. Other voters may be behind."""
@@ -389,23 +400,25 @@ class StoreHandlers:
             return []
         return list(filter(TaskName.of_journal, self._catalog.addresses(JOURNALS)))
 
-    async def store(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `durable_store`: the stream's settings and size. `stream` is None while there is none."""
+    async def store(self, sender: Identity, query: Nothing) -> StoreSummary:
+        """Answer `durable_store`: the stream's settings and size."""
         require_action(self._runtime.book, sender, Action.META_READ, "see the store")
         name = await self._stream.find()
         head = self._catalog.head()
-        found: dict[str, Any] = {
-            "stream": name,
-            "routes": len(self._catalog.routes()),
-            "losses": head.losses if head else 0,
-        }
-        if name is not None:
-            info = await self._stream.info(name)
-            found["replicas"] = info.config.get("num_replicas")
-            found["max_bytes"] = info.config.get("max_bytes")
-            found["away"] = info.replicas_away
-            found["size_bytes"] = info.state.size_bytes
-        return found
+        routes = len(self._catalog.routes())
+        losses = head.losses if head else 0
+        if name is None:
+            return StoreSummary(routes, losses)
+        info = await self._stream.info(name)
+        return StoreSummary(
+            routes,
+            losses,
+            stream=name,
+            replicas=info.settings.num_replicas,
+            max_bytes=info.settings.max_bytes,
+            size_bytes=info.state.size_bytes,
+            away=tuple(info.replicas_away),
+        )
 
 
 def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:

@@ -17,8 +17,8 @@ from msgspec import structs
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry_reader import EntryReader
-from meshfold.mesh.store.messages import Anchor, Following
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes

@@ -20,9 +20,9 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.site_names import is_mirror
+from meshfold.mesh.protocol.store import Anchor, Declared
 from meshfold.mesh.store.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.store.entry_reader import Delivery
-from meshfold.mesh.store.messages import Anchor, Declared
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.foreign import ForeignMessages
 from meshfold.mesh.voter.store.owners import Owners

@@ -14,8 +14,8 @@ from typing import Final
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, StoreDamaged
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry_reader import EntryReader
-from meshfold.mesh.store.messages import Anchor, Following
 from meshfold.mesh.voter.store.keeper import StreamKeeper
 from meshfold.mesh.voter.store.ledger import Ledger
 from meshfold.mesh.voter.store.stream import Stream

@@ -21,9 +21,9 @@ import msgspec
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
 from meshfold.mesh.store.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
-from meshfold.mesh.store.messages import Anchor
 
 __all__ = ("StoredMessage", "Stream", "StreamInfo")
 
@@ -90,30 +90,63 @@ class _State(msgspec.Struct):
     subjects: dict[str, int] = {}
 
 
+class _Replica(msgspec.Struct):
+    name: str = ""
+    offline: bool = False
+    current: bool = False
+    #: since the leader has heard it
+    active_ns: int = msgspec.field(default=0, name="active")
+
+    @property
+    def is_away(self) -> bool:
+        return self.offline or not (self.current or self.active_ns) or self.active_ns > AWAY_NS
+
+
+class _Cluster(msgspec.Struct):
+    leader: str = ""
+    replicas: list[_Replica] | None = None
+
+
+class _Settings(msgspec.Struct):
+    num_replicas: int | None = None
+    max_bytes: int | None = None
+
+
 class StreamInfo(msgspec.Struct):
     """The configuration and state of the stream."""
 
-    config: dict[str, Any]
+    #: complete, because an update has to repeat the settings that an operator has made
+    config: dict[str, object]
     state: _State
     ts: str
-    cluster: dict[str, Any] | None = None
+    cluster: _Cluster | None = None
+
+    @property
+    def settings(self) -> _Settings:
+        """What is used of the configuration."""
+        try:
+            return msgspec.convert(self.config, _Settings)
+        except msgspec.ValidationError as error:
+            raise _malformed(error) from None
 
     @property
     def replicas_away(self) -> list[str]:
         """The servers with a replica that the leader has not heard lately."""
-        replicas: list[dict[str, Any]] = (self.cluster or {}).get("replicas") or []
-        return [
-            str(one.get("name"))
-            for one in replicas
-            if one.get("offline")
-            or not (one.get("current") or one.get("active"))
-            or one.get("active", 0) > AWAY_NS
-        ]
+        replicas = self.cluster.replicas if self.cluster is not None else None
+        return [replica.name for replica in replicas or () if replica.is_away]
 
     @property
     def now_ns(self) -> int:
         """The broker's clock."""
         return _parse_time(self.ts)
+
+
+class _Delivered(msgspec.Struct):
+    consumer_seq: int = 0
+
+
+class _Filter(msgspec.Struct):
+    filter_subjects: list[str] | None = None
 
 
 class _Answer(msgspec.Struct):
@@ -124,8 +157,8 @@ class _Answer(msgspec.Struct):
     message: StoredMessage | None = None
     num_pending: int = 0
     purged: int = 0
-    delivered: dict[str, Any] = {}
-    config: dict[str, Any] = {}
+    delivered: _Delivered = msgspec.field(default_factory=_Delivered)
+    config: _Filter = msgspec.field(default_factory=_Filter)
 
 
 class Stream:
@@ -137,8 +170,6 @@ class Stream:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self.jetstream = JetStream(runtime)
-        #: whether the stream is known to have the subjects of this version
-        self.is_updated = False
         self._degraded_until = 0.0
         #: the server does not list them
         self._direct: set[str] = set()
@@ -151,13 +182,10 @@ class Stream:
     def _subjects(self) -> list[str]:
         return [self._runtime.subjects.every(one) for one in ("s", "sc", "sp")]
 
-    async def _call(self, what: str, kind: type[T], **body: Any) -> T:
+    async def _call(self, what: str, kind: type[T], **body: object) -> T:
         transport = self._runtime.transport
         try:
-            found = await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), CALL_S)
-            return msgspec.convert(found, kind)
-        except msgspec.ValidationError as error:
-            raise _malformed(error) from None
+            return await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), kind, CALL_S)
         except TransportTimeout:
             if transport.connected and not transport.server.get("jetstream"):
                 raise not_enabled() from None
@@ -225,10 +253,9 @@ class Stream:
         info = await self.info(name)
         # With less than it holds, the server would remove the oldest messages of any route.
         size = max(_with_spare(reserved_bytes), info.state.size_bytes + SPARE_BYTES)
-        config = info.config | {"max_bytes": size, "subjects": self._subjects}
+        config = info.config | {"max_bytes": size}
         if config != info.config:
             await self._call(f"STREAM.UPDATE.{name}", _Answer, **config)
-        self.is_updated = True
 
     async def info(self, name: str) -> StreamInfo:
         """Return the configuration and the state."""
@@ -245,7 +272,7 @@ class Stream:
 
     async def _info(self, name: str, subject: str) -> StreamInfo:
         info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subject)
-        if info.cluster is not None and not info.cluster.get("leader"):
+        if info.cluster is not None and not info.cluster.leader:
             raise _malformed("the stream has no leader")
         return info
 
@@ -262,7 +289,7 @@ class Stream:
         """Remove a message, if it is there."""
         await self._about_message(f"STREAM.MSG.DELETE.{name}", seq=seq, no_erase=True)
 
-    async def _about_message(self, what: str, **body: Any) -> _Answer:
+    async def _about_message(self, what: str, **body: object) -> _Answer:
         try:
             return await self._call(what, _Answer, **body)
         except StoreUnavailable as error:
@@ -294,7 +321,7 @@ class Stream:
         :param seq: the first number; 0 begins at the time `since_ns`
         """
         consumer = self.consumer_name(reader, inbox)
-        config: dict[str, Any] = {
+        config: dict[str, object] = {
             "name": consumer,
             "deliver_subject": f"{self._runtime.subjects.inbox(reader)}.{inbox}",
             "ack_policy": "none",
@@ -325,7 +352,7 @@ class Stream:
         )
         if direct:
             self._direct.add(consumer)
-        return made.num_pending + int(made.delivered.get("consumer_seq", 0))
+        return made.num_pending + made.delivered.consumer_seq
 
     @staticmethod
     def consumer_name(reader: bytes, inbox: str) -> str:
@@ -341,7 +368,7 @@ class Stream:
     async def consumer_subjects(self, name: str, consumer: str) -> list[str]:
         """Return the subjects that a consumer delivers; none if it is gone, or delivers all messages."""
         info = await self._about_consumer(f"CONSUMER.INFO.{name}.{consumer}")
-        return list(info.config.get("filter_subjects") or ())
+        return info.config.filter_subjects or []
 
     async def delete_consumer(self, name: str, consumer: str) -> None:
         """Remove a consumer, if it is there."""

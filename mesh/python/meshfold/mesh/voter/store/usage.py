@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold.mesh.store.messages import Anchor, Retention
+from meshfold.mesh.protocol.store import Anchor, Retention
 
 __all__ = ("Usage",)
 

@@ -17,10 +17,9 @@ from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError, TransportClosed, WiringError
 from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.protocol.queues import JOBS_MAX, QUEUE_LEASE, QUEUE_LEAVE, LeaseQuery, MemberQuery
 from meshfold.mesh.work.queues.host_client import HostClient
 from meshfold.mesh.work.queues.job import Job
-from meshfold.mesh.work.queues.messages import JOBS_MAX, Leased, LeaseQuery, MemberQuery
 from meshfold.mesh.work.queues.settings import QueueSettings
 from meshfold.mesh.work.queues.settlements import Settlements, refuse_in_loop
 
@@ -154,9 +153,9 @@ class QueueConsumer(Generic[T]):
             query = LeaseQuery(
                 who.queue, who.group, who.member, settings.schemas, self._wanted(), after, incarnation
             )
-            leased = convert(await self._host.ask("queue_lease", query), Leased)
+            leased = await self._host.ask(QUEUE_LEASE, query)
             if leased.leases:
-                after = leased.leases[-1][0]
+                after = leased.leases[-1].ticket
                 incarnation = leased.incarnation
                 now_ns = time.monotonic_ns()
                 rows = zip(unpack_events(settings.jobs, leased.jobs), leased.leases, strict=False)
@@ -167,11 +166,11 @@ class QueueConsumer(Generic[T]):
                             settings.results,
                             incarnation,
                             event,
-                            ticket,
-                            attempt,
-                            now_ns + left_ms * 1_000_000,
+                            lease.ticket,
+                            lease.attempt,
+                            now_ns + lease.left_ms * 1_000_000,
                         )
-                        for event, (ticket, attempt, left_ms) in rows
+                        for event, lease in rows
                     )
                 )
             with contextlib.suppress(TimeoutError):
@@ -200,7 +199,7 @@ class QueueConsumer(Generic[T]):
         # Without an answer, the queue notices by itself that the consumer is gone.
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout_at(self._close_by_s):
-                await self._host.ask("queue_leave", self._who)
+                await self._host.ask(QUEUE_LEAVE, self._who)
 
     def __iter__(self) -> Iterator[Job[T]]:
         try:

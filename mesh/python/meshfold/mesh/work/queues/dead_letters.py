@@ -9,7 +9,7 @@ import msgspec
 
 from meshfold._native import pack_events, unpack_events
 from meshfold.core import Event, Route
-from meshfold.mesh.work.queues.snapshot import DeadLetter
+from meshfold.mesh.protocol.queues import DeadLetter
 
 __all__ = ("DEAD_BYTES_MAX", "DeadLetters")
 

@@ -5,34 +5,25 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
-
-import msgspec
+from typing import Final, NoReturn
 
 from meshfold.consensus import Electorate, Leadership
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold.mesh.protocol.queues import QUEUE_REDRIVE, QUEUE_SHOW, TASK, QueueSnapshot, Redrive, ShowQueue
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.work.queues.messages import TASK, AdminQuery
-from meshfold.mesh.work.queues.snapshot import QueueSnapshot
 from meshfold.security import Identity
 
 __all__ = ("HostClient",)
 
-#: Timeout of one query, in seconds.
-ASK_S: Final = 4.0
 #: After so many seconds without an answer, the voters are asked whether another node has taken over.
 SUSPECT_S: Final = 1.0
 #: Seconds between two attempts, and between two such checks.
 PAUSE_S: Final = 0.2
-
-
-class _Redriven(msgspec.Struct):
-    redriven: int
 
 
 class HostClient:
@@ -60,20 +51,19 @@ class HostClient:
         self._host: Leadership | None = None
 
     async def ask(
-        self, command: str, query: msgspec.Struct, timeout_s: float | None = None
-    ) -> dict[str, Any]:
+        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
+    ) -> AnswerT:
         """Repeat a query until a host answers it.
 
         :raises TransportTimeout: if none does in time
         :raises MeshfoldError: the error that it answered with, unless a retry can help
         """
-        args = msgspec.to_builtins(query, builtin_types=(bytes,))
         because = "no answer"
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
                     try:
-                        return await self._ask_once(command, args)
+                        return await self._ask_once(call, request)
                     except MeshfoldError as error:
                         # A host that has restarted does not know the query until it declares a queue.
                         if not (error.retryable or isinstance(error, ConfigError)):
@@ -89,20 +79,20 @@ class HostClient:
                 timeout_s=timeout_s,
             ) from None
 
-    async def _ask_once(self, command: str, args: dict[str, Any]) -> dict[str, Any]:
+    async def _ask_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
         runtime = self._runtime
         host = self._host = self._host or await self._electorate.current(self._election)
         if host is None:
             raise self._no_host()
         tag = bytes.fromhex(host.leader_id)
         if tag == runtime.identity.tag and not runtime.quiet:
-            return await self._responder.answer_self(command, args)
+            return await self._responder.answer_self(call, request)
         identity = runtime.directory.lookup(tag) or await self._find(tag)
         if identity is None:
             raise self._no_host()
-        return await first_of(self._requester.ask(identity, command, args, ASK_S), self._watch(host))
+        return await first_of(self._requester.ask(identity, call, request), self._watch(host))
 
-    async def _watch(self, host: Leadership) -> dict[str, Any]:
+    async def _watch(self, host: Leadership) -> NoReturn:
         await asyncio.sleep(SUSPECT_S)
         while True:
             if await self._electorate.current(self._election) != host:
@@ -114,9 +104,9 @@ class HostClient:
 
     async def snapshot(self, timeout_s: float) -> QueueSnapshot:
         """Return the state of the queue; see `WorkQueue.snapshot`."""
-        return convert(await self.ask("queue_show", AdminQuery(self._name), timeout_s), QueueSnapshot)
+        return await self.ask(QUEUE_SHOW, ShowQueue(self._name), timeout_s)
 
     async def redrive(self, jobs: Iterable[str] | None, timeout_s: float) -> int:
         """Deliver dead letters again; see `WorkQueue.redrive`."""
-        query = AdminQuery(self._name, secrets.token_hex(8), None if jobs is None else list(jobs))
-        return convert(await self.ask("queue_redrive", query, timeout_s), _Redriven).redriven
+        query = Redrive(self._name, secrets.token_hex(8), None if jobs is None else list(jobs))
+        return (await self.ask(QUEUE_REDRIVE, query, timeout_s)).redriven

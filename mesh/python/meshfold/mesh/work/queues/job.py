@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from meshfold.core import Event, Route
 from meshfold.core.errors import MeshfoldError, TooLarge, WiringError
-from meshfold.mesh.work.queues.messages import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
+from meshfold.mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
 from meshfold.mesh.work.queues.settlements import Settlement, Settlements
 
 __all__ = ("Job",)

@@ -23,18 +23,20 @@ from meshfold.core import Event, Route
 from meshfold.core.errors import WiringError, WouldBlock
 from meshfold.core.flow.mailbox import GroupSnapshot
 from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
-from meshfold.mesh.work.queues.dead_letters import DeadLetters
-from meshfold.mesh.work.queues.messages import (
+from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
     TASK,
+    DeadLetter,
+    Lease,
     Leased,
     LeaseQuery,
     MemberQuery,
+    QueueSnapshot,
     SettleQuery,
 )
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold.mesh.work.queues.dead_letters import DeadLetters
 from meshfold.mesh.work.queues.settings import QueueSettings
-from meshfold.mesh.work.queues.snapshot import DeadLetter, QueueSnapshot
 from meshfold.mesh.work.task import Task, TaskContext, TaskSpec
 
 __all__ = ("QueueTask", "queue_spec")
@@ -205,7 +207,7 @@ class QueueTask(Task):
             held = [row for row in self._table.held(*key) if row[0] > after]
         while len(jobs := pack_events([row[3] for row in held])) > VALUE_BYTES_MAX:
             del held[len(held) // 2 :]
-        leases = [(ticket, attempt, (end - now) // 1_000_000) for ticket, attempt, end, _ in held]
+        leases = [Lease(ticket, attempt, (end - now) // 1_000_000) for ticket, attempt, end, _ in held]
         return Leased(incarnation, leases, jobs)
 
     def settle(self, query: SettleQuery) -> list[int]:

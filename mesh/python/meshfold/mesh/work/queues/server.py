@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-import msgspec
 from msgspec import structs
 
 from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
@@ -14,9 +13,25 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import require_work
-from meshfold.mesh.protocol.records import convert
+from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.queues import (
+    QUEUE_LEASE,
+    QUEUE_LEAVE,
+    QUEUE_REDRIVE,
+    QUEUE_SETTLE,
+    QUEUE_SHOW,
+    TASK,
+    Leased,
+    LeaseQuery,
+    MemberQuery,
+    QueueSnapshot,
+    Redrive,
+    Redriven,
+    Settled,
+    SettleQuery,
+    ShowQueue,
+)
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.work.queues.messages import TASK, AdminQuery, LeaseQuery, MemberQuery, SettleQuery
 from meshfold.mesh.work.queues.queue_task import QueueTask
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
@@ -37,11 +52,11 @@ class QueueServer:
         self._runtime = runtime
         #: the queues for which this node is a candidate
         self.hosted: dict[str, Work] = {}
-        responder.answers("queue_lease", self._lease)
-        responder.answers("queue_settle", self._settle)
-        responder.answers("queue_leave", self._leave)
-        responder.answers("queue_show", self._show)
-        responder.answers("queue_redrive", self._redrive)
+        responder.serve(QUEUE_LEASE, self._lease)
+        responder.serve(QUEUE_SETTLE, self._settle)
+        responder.serve(QUEUE_LEAVE, self._leave)
+        responder.serve(QUEUE_SHOW, self._show)
+        responder.serve(QUEUE_REDRIVE, self._redrive)
 
     def _running(self, name: str) -> tuple[Term, QueueTask]:
         work = self.hosted.get(name)
@@ -51,9 +66,8 @@ class QueueServer:
         term.step()
         return term, term.task
 
-    def _of_consumer(self, sender: Identity, args: dict[str, Any], kind: type[Query]) -> Query:
-        """Read a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
-        query = convert(args, kind)
+    def _of_consumer(self, sender: Identity, query: Query) -> Query:
+        """Check a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
         require_work(self._runtime.book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
 
@@ -70,8 +84,8 @@ class QueueServer:
                 route=jobs.text,
             )
 
-    async def _lease(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        query = self._of_consumer(sender, args, LeaseQuery)
+    async def _lease(self, sender: Identity, asked: LeaseQuery) -> Leased:
+        query = self._of_consumer(sender, asked)
         term, task = self._running(query.queue)
         self._require_jobs(sender, task)
         if not task.settings.schemas.startswith(query.schemas):
@@ -90,44 +104,43 @@ class QueueServer:
                     leased = task.lease(query)
         if joined or leased.leases:
             await term.commit()
-        return structs.asdict(leased)
+        return leased
 
-    async def _settle(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        query = self._of_consumer(sender, args, SettleQuery)
+    async def _settle(self, sender: Identity, asked: SettleQuery) -> Settled:
+        query = self._of_consumer(sender, asked)
         term, task = self._running(query.queue)
         expired = task.settle(query)
         await term.commit()
-        return {"expired": expired}
+        return Settled(expired)
 
-    async def _leave(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        query = self._of_consumer(sender, args, MemberQuery)
+    async def _leave(self, sender: Identity, asked: MemberQuery) -> Nothing:
+        query = self._of_consumer(sender, asked)
         term, task = self._running(query.queue)
         task.leave(query)
         await term.commit()
-        return {}
+        return NOTHING
 
-    async def _show(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+    async def _show(self, sender: Identity, query: ShowQueue) -> QueueSnapshot:
         # The voters ask for the same grant before they list the names of queues.
         require_action(self._runtime.book, sender, Action.META_READ, "see queues")
-        _, task = self._running(convert(args, AdminQuery).queue)
+        _, task = self._running(query.queue)
         book = self._runtime.book
         jobs = task.settings.jobs.addr
         book.require(sender.tag, Action.META_READ, jobs)
-        found = task.snapshot(self._runtime.name)
+        snapshot = task.snapshot(self._runtime.name)
         try:
             self._require_jobs(sender, task)
         except GrantDenied:
             # The message of an exception often contains parts of the job.
-            letters = tuple(structs.replace(one, reason="") for one in found.dead_letters)
-            found = structs.replace(found, dead_letters=letters)
-        return dict(msgspec.to_builtins(found))
+            letters = tuple(structs.replace(letter, reason="") for letter in snapshot.dead_letters)
+            snapshot = structs.replace(snapshot, dead_letters=letters)
+        return snapshot
 
-    async def _redrive(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        query = convert(args, AdminQuery)
+    async def _redrive(self, sender: Identity, query: Redrive) -> Redriven:
         require_work(self._runtime.book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         term, task = self._running(query.queue)
         count = task.redrive(
             f"{sender.name}/redrive/{query.request}", None if query.jobs is None else set(query.jobs)
         )
         await term.commit()
-        return {"redriven": count}
+        return Redriven(count)

@@ -13,16 +13,15 @@ from typing import Any
 from meshfold.core import Event
 from meshfold.core.errors import LeaseExpired, TransportTimeout, WiringError
 from meshfold.mesh.base.reply import is_inside
-from meshfold.mesh.protocol.records import convert
-from meshfold.mesh.work.queues.host_client import HostClient
-from meshfold.mesh.work.queues.messages import (
+from meshfold.mesh.protocol.queues import (
     JOB_BYTES_MAX,
     JOBS_MAX,
+    QUEUE_SETTLE,
     MemberQuery,
     Outcome,
-    Settled,
     SettleQuery,
 )
+from meshfold.mesh.work.queues.host_client import HostClient
 
 __all__ = ("Settlement", "Settlements", "refuse_in_loop")
 
@@ -140,7 +139,7 @@ class Settlements:
                 query = SettleQuery(
                     member.queue, member.group, member.member, batch.incarnation, number, batch.outcomes
                 )
-                expired = frozenset(convert(await self._host.ask("queue_settle", query), Settled).expired)
+                expired = frozenset((await self._host.ask(QUEUE_SETTLE, query)).expired)
                 self.committed += len(batch.outcomes) - len(expired)
                 self.expired += len(expired)
                 with self._lock:

@@ -14,11 +14,10 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import require_work
+from meshfold.mesh.protocol.queues import JOBS_MAX, MemberQuery, QueueSnapshot
 from meshfold.mesh.work.queues.consumer import QueueConsumer
 from meshfold.mesh.work.queues.host_client import HostClient
-from meshfold.mesh.work.queues.messages import JOBS_MAX, MemberQuery
 from meshfold.mesh.work.queues.settings import QueueSettings
-from meshfold.mesh.work.queues.snapshot import QueueSnapshot
 from meshfold.mesh.work.work import Work
 
 __all__ = ("WorkQueue",)

@@ -1,0 +1,419 @@
+"""What nodes and voters say to each other about durable routes."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
+from meshfold.mesh.protocol.live import ChunkQuery
+from meshfold.mesh.protocol.paging import Page
+
+__all__ = (
+    "CHECKED_MAX",
+    "DURABLE_ACKNOWLEDGE",
+    "DURABLE_CHECK",
+    "DURABLE_CHUNK",
+    "DURABLE_DECLARE",
+    "DURABLE_FOLLOW",
+    "DURABLE_GENERATION",
+    "DURABLE_PROVE",
+    "DURABLE_PURGE",
+    "DURABLE_ROUTES",
+    "DURABLE_STATE",
+    "DURABLE_STORE",
+    "DURABLE_TRIM",
+    "FOLLOWED_MAX",
+    "SIZE_BYTES",
+    "SIZE_BYTES_MIN",
+    "Acknowledge",
+    "Anchor",
+    "AskGeneration",
+    "AskState",
+    "Check",
+    "Checked",
+    "ChunkWriter",
+    "Declare",
+    "Declared",
+    "FetchChunk",
+    "Follow",
+    "Following",
+    "Generation",
+    "ListRoutes",
+    "ListedRoute",
+    "Proof",
+    "Prove",
+    "Purge",
+    "Purged",
+    "Retention",
+    "RoutePage",
+    "RouteState",
+    "SoughtEntry",
+    "StateAnswer",
+    "StoreSummary",
+    "Trim",
+    "Trimmed",
+    "WantedRetention",
+    "Writer",
+    "chunk_id",
+)
+
+
+#: The space of a route that names no size.
+SIZE_BYTES: Final = 256 * 1024 * 1024
+SIZE_BYTES_MIN: Final = 1024 * 1024
+#: Routes that one consumer reads.
+FOLLOWED_MAX: Final = 64
+#: Entries that one check of the stream looks for.
+CHECKED_MAX: Final = 1024
+
+_Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+
+
+class Retention(Record, frozen=True):
+    """How much of a route the store keeps. Beyond any limit the oldest entries are removed. None is no limit."""
+
+    age_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
+    #: reserved at the broker
+    size_bytes: Annotated[int, msgspec.Meta(ge=SIZE_BYTES_MIN, le=2**50)] = SIZE_BYTES
+    events: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] | None = None
+
+
+class WantedRetention(Retention, frozen=True, forbid_unknown_fields=True):
+    """The retention that a writer asks for. A limit that the voters do not know is refused."""
+
+
+class Anchor(Record, frozen=True, array_like=True):
+    """A message of the stream. A broker that lost data uses a number again, but not with the same time."""
+
+    seq: Count = 0
+    time_ns: Count = 0
+
+
+class Writer(Record, frozen=True):
+    """A node that declared a route, and its grants for it."""
+
+    identity: bytes
+    grants: list[bytes]
+
+
+class Declare(Change, frozen=True):
+    """The query `durable_declare`: the sender is going to store a route."""
+
+    route: str
+    contract: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
+    retention: WantedRetention
+    #: its descriptor
+    schema: dict[str, object]
+    secrecy: Literal["sealed", "group", "none"]
+    #: `election:number` of the sender's leadership, and a voter's signature of it
+    token: str = ""
+    proof: bytes = b""
+
+
+class Declared(Record, frozen=True):
+    """What a writer needs to store entries."""
+
+    stream: str
+    #: changes whenever the voters find that the broker has lost data
+    generation: str
+    #: authenticates the labels of this writer
+    ticket: bytes
+
+
+class Follow(Record, frozen=True):
+    """The query `durable_follow`: deliver routes to a subject in the sender's inbox."""
+
+    routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
+    #: the last token of that subject
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    after: Anchor
+    #: where to begin if `after` is not in the stream, by the broker's clock; 0 is the first entry, None the newest
+    since_ns: Count | None
+
+
+class RouteState(Record, frozen=True):
+    """A route as the voters know it."""
+
+    contract: str
+    retention: Retention
+    schema: dict[str, object]
+    secrecy: str
+    #: the highest fencing token that a writer has shown
+    token: int
+    events: int
+    size_bytes: int
+    #: the number of the newest entry that was removed because of the retention
+    expired_seq: int
+    #: the highest number that an owner has named when it trimmed the route; it stays when the broker loses data
+    mark: int = 0
+
+
+class AskState(Record, frozen=True):
+    """The query `durable_state`."""
+
+    route: str
+    #: the sender misses events behind this entry, so the voters should check the route
+    gap_after: int | None = None
+
+
+class StateAnswer(Record, frozen=True):
+    """Contract, retention and usage of a route; None if it is not durable."""
+
+    state: RouteState | None
+
+
+class ListRoutes(Record, frozen=True):
+    """The query `durable_routes`: the durable routes that the sender may read, behind an address."""
+
+    after: str = ""
+
+
+class ListedRoute(Record, frozen=True):
+    """A durable route."""
+
+    address: str
+    contract: str
+    secrecy: Literal["sealed", "group", "none"]
+
+
+class RoutePage(Record, frozen=True):
+    """Durable routes in the order of their addresses."""
+
+    routes: Page[ListedRoute]
+    #: whether further ones follow
+    more: bool
+
+
+class AskGeneration(Record, frozen=True):
+    """The query `durable_generation`. It names a route that the sender owns or may read."""
+
+    route: str
+
+
+class Generation(Record, frozen=True):
+    """As in `Declared`."""
+
+    generation: str
+
+
+class Following(Record, frozen=True):
+    """A new consumer."""
+
+    #: messages that it had to deliver when it was created
+    backlog: int
+    since_ns: int = 0
+    routes: dict[str, RouteState] = msgspec.field(default_factory=dict[str, RouteState])
+    #: some of the writers; `durable_prove` names the others
+    writers: list[Writer] = msgspec.field(default_factory=list[Writer])
+
+
+class Prove(Record, frozen=True):
+    """The query `durable_prove`: the checkpoint of the entry `seq`, searched after the message `after`."""
+
+    route: str
+    producer: _Tag
+    seq: Count
+    after: Count
+
+
+class Proof(Record, frozen=True):
+    """The result of that search.
+
+    `pending`: the voters have not come to the entry yet. `more`: ask again with `after`. `expired`: the retention has removed it.
+    """
+
+    result: Literal["found", "none", "pending", "more", "expired"]
+    writer: Writer | None = None
+    checkpoint: bytes = b""
+    after: int = 0
+
+
+class SoughtEntry(Record, frozen=True):
+    """An entry that should be in the stream."""
+
+    route: str
+    seq: Count
+    digest: bytes
+
+
+class Check(Record, frozen=True):
+    """The query `durable_check`, of a link: check the stream now, and look for entries."""
+
+    entries: Annotated[list[SoughtEntry], msgspec.Meta(max_length=CHECKED_MAX)]
+
+
+class Checked(Record, frozen=True):
+    """The result of that check."""
+
+    generation: str
+    #: the routes that lack one of the entries
+    lost: list[str]
+    #: this leader notices the loss of an entry up to the first number, and any later leader up to the second
+    counted_seq: int
+    saved_seq: int
+
+
+class Trim(Change, frozen=True):
+    """The query `durable_trim`: remove the entries before a number, unless the generation has changed."""
+
+    route: str
+    before_seq: Count
+    generation: str
+    mark: Count = 0
+
+
+class Trimmed(Record, frozen=True):
+    """Whether the entries were removed."""
+
+    done: bool
+
+
+class Purge(Change, frozen=True):
+    """The query `durable_purge`: remove everything of a route, and free its space."""
+
+    route: str
+
+
+class Purged(Record, frozen=True):
+    """What the route had in the stream when it was counted last."""
+
+    route: str
+    events: int
+    size_bytes: int
+
+
+class StoreSummary(Record, frozen=True):
+    """The settings and the size of the stream. All but the counts are missing while there is none."""
+
+    #: how many routes are durable, and how often the broker has lost data
+    routes: int
+    losses: int
+    #: its name
+    stream: str | None = None
+    replicas: int | None = None
+    max_bytes: int | None = None
+    size_bytes: int = 0
+    #: the servers with a replica that was not heard lately
+    away: tuple[str, ...] = ()
+
+
+class Acknowledge(Change, frozen=True):
+    """The query `durable_acknowledge`, to a producer: the sender has its events up to a number."""
+
+    route: str
+    incarnation: _Tag
+    seq: Count
+    level: Literal["stored", "replicated"]
+    #: the timestamp of a snapshot, if `seq` counts its parts instead. A link cannot see which events they replace
+    snapshot: int = 0
+
+
+class FetchChunk(Record, frozen=True):
+    """The query `durable_chunk`: let the broker send the first message with a chunk, after a number, to the sender's inbox."""
+
+    chunk: ChunkQuery
+    producer: _Tag
+    after: Count
+    #: the last two tokens of the subject
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\.[0-9a-f]{16}\Z")]
+
+
+class ChunkWriter(Record, frozen=True):
+    """The identity record of the producer of a chunk."""
+
+    identity: bytes
+
+
+def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:
+    """Return the name of a chunk among the stored ones of its route."""
+    name = f"{chunk.reference} {chunk.number} {chunk.offset}"
+    return hashlib.sha256(producer + name.encode()).digest()[:16]
+
+
+DURABLE_DECLARE: Final = Call(
+    "durable_declare",
+    Declare,
+    Declared,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+DURABLE_FOLLOW: Final = Call(
+    "durable_follow",
+    Follow,
+    Following,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_CHUNK: Final = Call(
+    "durable_chunk",
+    FetchChunk,
+    ChunkWriter,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_PROVE: Final = Call(
+    "durable_prove", Prove, Proof, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+)
+DURABLE_STATE: Final = Call(
+    "durable_state",
+    AskState,
+    StateAnswer,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_ROUTES: Final = Call(
+    "durable_routes",
+    ListRoutes,
+    RoutePage,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_GENERATION: Final = Call(
+    "durable_generation",
+    AskGeneration,
+    Generation,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_CHECK: Final = Call(
+    "durable_check", Check, Checked, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+)
+DURABLE_TRIM: Final = Call(
+    "durable_trim", Trim, Trimmed, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
+)
+DURABLE_PURGE: Final = Call(
+    "durable_purge", Purge, Purged, answered_by="leader", timeout_s=15.0, repeatable=False, changes_mesh=True
+)
+DURABLE_STORE: Final = Call(
+    "durable_store",
+    Nothing,
+    StoreSummary,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_ACKNOWLEDGE: Final = Call(
+    "durable_acknowledge",
+    Acknowledge,
+    Nothing,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
