@@ -127,7 +127,7 @@ mod _native {
         trace_stop, trace_take,
     };
     #[pymodule_export]
-    use crate::stores::{EventLogBase, FileWriter, KeyspaceBase, derive_all, pack_event, restore};
+    use crate::stores::{EventLogBase, KeyspaceBase, derive_all, pack_event, restore};
     #[pymodule_export]
     use crate::templates::settle_template;
 

@@ -476,10 +476,8 @@ impl Operator for Runner {
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), BuildError> {
-        // A state of an earlier version ends before `Failed`. Bytes after the end of a state are ignored.
-        let state = [state, &save(&Failed::default())?].concat();
         let (behavior, now, waiting, own, mut failed): (String, _, _, Vec<u8>, Failed) =
-            load(&state)?;
+            load(state)?;
         let ((inputs, outputs), unsent, dead): ((Vec<String>, Vec<Output>), VecDeque<_>, Vec<_>) =
             waiting;
         let layout = self.layout();

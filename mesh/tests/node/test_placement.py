@@ -245,20 +245,18 @@ def test_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes)
         eventually(lambda: found == [(number, number) for number in range(100)], found)
 
 
-@pytest.mark.parametrize("case", ["earlier", "expired"])
 @pytest.mark.covers("R15")
 def test_a_sender_does_not_wait_for_a_position_that_cannot_come(
-    nodes: Nodes, case: str, monkeypatch: pytest.MonkeyPatch
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def nothing_to_read(*_: object) -> dict[str, Any]:
         return {"seq": 0, "idle": True}
 
-    handlers = nodes[1].session.responder._handlers
-    monkeypatch.delitem(handlers, "durable_position")
-    if case == "expired":
-        monkeypatch.setitem(handlers, "durable_position", nothing_to_read)
-        monkeypatch.setattr(window, "PROBE_S", 0.0)
-    with closing(Placed(nodes, case, chain(), capacity=2)) as placed:
+    responder = nodes[1].session.responder
+    served = responder._served["durable_position"]
+    monkeypatch.setitem(responder._served, "durable_position", served._replace(handler=nothing_to_read))
+    monkeypatch.setattr(window, "PROBE_S", 0.0)
+    with closing(Placed(nodes, "expired", chain(), capacity=2)) as placed:
         sent = placed.results("a.out")
         placed.publish("a.in", *range(4))
         placed.nets[0].start()

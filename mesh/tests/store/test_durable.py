@@ -247,7 +247,7 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
     disk = threading.Event()
     async with mesh.node("hub") as hub:
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
-        monkeypatch.setattr("meshfold.mesh.store.row_log.RowLog.record", lambda *_: None)
+        monkeypatch.setattr("meshfold.mesh.store.row_log.RowLog.append", lambda *_: False)
         monkeypatch.setattr(
             "meshfold.mesh.store.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))
         )

@@ -1,11 +1,9 @@
 //! The durable stores. Waiting for the disk never holds the interpreter lock.
 
-mod file_writer;
 mod keyspace;
 mod log;
 mod replay;
 
-pub(crate) use file_writer::FileWriter;
 pub(crate) use keyspace::KeyspaceBase;
 pub(crate) use log::EventLogBase;
 pub(crate) use replay::{derive_all, restore};

@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meshfold.core.errors import StoreDamaged, StoreUnavailable
 from meshfold.mesh.sites.chunk_runs import RUN_MAX, OpenRun
 from meshfold.mesh.sites.messages import Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
 from meshfold.mesh.store.position import Seen
+from meshfold.mesh.store.sqlite import connect, typed_errors
 
 __all__ = ("LANES_MAX", "Gap", "Journal", "Lane", "Totals", "open_journal")
 
@@ -23,10 +23,6 @@ LANES_MAX: Final = 256
 #: Parcels of one lane that one call of `prune` removes.
 PRUNED_MAX: Final = 1024
 _SETUP: Final = """
-PRAGMA journal_mode = WAL;
-PRAGMA synchronous = FULL;
-PRAGMA fullfsync = ON;
-PRAGMA journal_size_limit = 33554432;
 CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
 CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
 CREATE TABLE IF NOT EXISTS overtaking (lane INT, number INT, stored INT, PRIMARY KEY (lane, number));
@@ -231,7 +227,8 @@ class Journal:
     def stored(self, lane: Lane, number: int) -> None:
         """Note that a parcel is in the mesh's store."""
         self._db.execute("UPDATE overtaking SET stored = 1 WHERE lane = ? AND number = ?", (lane.key, number))
-        lane.done += number == lane.done + 1 <= lane.head.parcels
+        if number == lane.done + 1 and number <= lane.head.parcels:
+            lane.done = number
 
     def store_again(self, lane: Lane) -> None:
         """Note that the mesh's store has none of the parcels. Only the early ones still overtake."""
@@ -300,20 +297,6 @@ def open_journal(path: Path) -> Generator[Journal]:
     :raises StoreUnavailable: if the disk is full or fails, also within the block
     :raises StoreDamaged: if the file is damaged
     """
-    try:
-        # Opening and closing an existing file would release the locks that SQLite holds on it in this process.
-        with contextlib.suppress(OSError):
-            path.touch(mode=0o600, exist_ok=False)
-        with contextlib.closing(sqlite3.connect(path)) as db:
-            yield Journal(db)
-    except sqlite3.OperationalError as error:
-        because = "full" if error.sqlite_errorcode == sqlite3.SQLITE_FULL else "unsure"
-        raise StoreUnavailable(
-            f"{path} cannot be used: {error}",
-            fix="make room, or check the disk",
-            path=str(path),
-            because=because,
-        ) from None
-    except (sqlite3.DatabaseError, msgspec.DecodeError) as error:
-        fix = "remove it; the link fills it again from this mesh's store and from the other site"
-        raise StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=str(path), offset=0) from None
+    fix = "remove it; the link fills it again from this mesh's store and from the other site"
+    with typed_errors(path, if_damaged=fix), contextlib.closing(connect(path)) as db:
+        yield Journal(db)

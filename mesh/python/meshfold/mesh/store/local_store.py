@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import sqlite3
 import threading
@@ -17,9 +16,9 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
-from meshfold._native import FileWriter
-from meshfold.core.errors import StoreDamaged, StoreUnavailable
+from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.store.row_log import SALT_BYTES, Row, RowLog
+from meshfold.mesh.store.sqlite import connect, typed_errors, unavailable
 
 __all__ = ("LocalStore", "Totals")
 
@@ -27,20 +26,19 @@ T = TypeVar("T")
 #: The result of a call, and its work. None closes the file.
 _Call = tuple[asyncio.Future[Any], Callable[[sqlite3.Connection], object] | None]
 
-_SETUP: Final = """
+_SETTINGS: Final = """
 PRAGMA page_size = 16384;
 PRAGMA locking_mode = EXCLUSIVE;
-PRAGMA journal_mode = WAL;
-PRAGMA synchronous = FULL;
-PRAGMA fullfsync = ON;
 PRAGMA secure_delete = OFF;
-PRAGMA journal_size_limit = 33554432;
+"""
+_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS outbox (route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number));
 CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
 """
 _INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
 _NOTE: Final = "INSERT OR REPLACE INTO notes VALUES (?, ?)"
 _SALT: Final = "salt of the row log"
+_IF_DAMAGED: Final = "restore it, or remove it and lose the events and positions in it"
 
 
 class Totals(NamedTuple):
@@ -54,7 +52,6 @@ class Totals(NamedTuple):
 class LocalStore:
     """Runs its calls in order, in a thread of its own. The file is created at the first one.
 
-    While no call is unfinished, the event loop may use the log, and writes small rows without that thread.
     Every call raises `StoreUnavailable` if the disk is full or fails, and `StoreDamaged` if the file is damaged.
     """
 
@@ -62,9 +59,6 @@ class LocalStore:
         self._path = path
         # Not an executor: its locks and second future take as long as a fast disk.
         self._calls: SimpleQueue[_Call] = SimpleQueue()
-        self._unfinished = 0
-        #: a write in the background, and the calls that wait for it
-        self._held: list[_Call] = []
         self._thread: threading.Thread | None = None
         self._closed = False
         self._db: sqlite3.Connection | None = None
@@ -73,45 +67,12 @@ class LocalStore:
     def _call(self, work: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
         if self._closed:
             raise StoreUnavailable(f"{self._path} is closed", path=str(self._path), because="closed")
-        loop = asyncio.get_running_loop()
         if self._thread is None:
-            self._start(loop)
-        done: asyncio.Future[T] = loop.create_future()
-        self._unfinished += 1
-        (self._held.append if self._held else self._calls.put)((done, work))
+            self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
+            self._thread.start()
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._calls.put((done, work))
         return done
-
-    def _start(self, loop: asyncio.AbstractEventLoop) -> None:
-        try:
-            self._writer = FileWriter(str(self._log.path))
-        except OSError as error:
-            raise self._typed(error) from None
-        loop.add_reader(self._writer.fileno(), self._on_written)
-        self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
-        self._thread.start()
-
-    def _on_written(self) -> None:
-        """End a write in the background, and let the calls after it run."""
-        ((done, _), *later) = self._held
-        self._held = []
-        if code := self._writer.result():
-            self._calls.put((done, lambda _: _check(code)))
-        else:
-            self._settle(done, None, None)
-        for call in later:
-            self._calls.put(call)
-
-    def _settle(self, done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:
-        self._unfinished -= 1
-        if self._closed and not self._unfinished:
-            done.get_loop().remove_reader(self._writer.fileno())
-            del self._writer
-        if done.cancelled():
-            return
-        if failure is None:
-            done.set_result(result)
-        else:
-            done.set_exception(failure)
 
     def _serve(self) -> None:
         """Run the calls up to the one that closes the file."""
@@ -127,36 +88,24 @@ class LocalStore:
             except Exception as error:  # noqa: BLE001 - the caller raises it
                 failure = error
             with contextlib.suppress(RuntimeError):  # The loop is closed.
-                done.get_loop().call_soon_threadsafe(self._settle, done, result, failure)
+                done.get_loop().call_soon_threadsafe(_settle, done, result, failure)
             if work is None:
                 return
 
     def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
-        try:
-            if self._db is None:
-                self._path.touch(mode=0o600)
-                self._db = sqlite3.connect(self._path, isolation_level=None)
-                self._db.executescript(_SETUP)
-                self._log.recover(_note(self._db, _SALT))
-            return work(self._db)
-        except (sqlite3.Error, OSError) as error:
-            # Opening it again reads what is really on the disk.
-            self._disconnect()
-            raise self._typed(error) from None
-
-    def _typed(self, error: Exception) -> StoreDamaged | StoreUnavailable:
-        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        path = str(self._path)
-        if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-            fix = "restore it, or remove it and lose the events and positions in it"
-            return StoreDamaged(f"{path} is damaged: {error}", fix=fix, path=path, offset=0)
-        full = code == sqlite3.SQLITE_FULL or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
-        return StoreUnavailable(
-            f"{path} cannot be used: {error}",
-            fix="make room, or check the disk",
-            path=path,
-            because="full" if full else "unsure",
-        )
+        with typed_errors(self._path, if_damaged=_IF_DAMAGED):
+            try:
+                if self._db is None:
+                    self._db = connect(self._path, first=_SETTINGS, autocommit=True)
+                    self._db.executescript(_TABLES)
+                    self._log.recover(_note(self._db, _SALT))
+                return work(self._db)
+            except Exception as error:
+                # Opening it again reads what is really on the disk.
+                self._disconnect()
+                if isinstance(error, OSError):
+                    raise unavailable(self._path, error) from None
+                raise
 
     def _disconnect(self) -> None:
         db = self._db
@@ -178,8 +127,7 @@ class LocalStore:
         salt = None if self._log.is_fresh else os.urandom(SALT_BYTES)
         db.execute("BEGIN")
         if salt is not None:
-            # A version without the log may have used their numbers meanwhile.
-            db.executemany(_INSERT.replace("REPLACE", "IGNORE"), self._log.rows)
+            db.executemany(_INSERT, self._log.rows)
             db.execute(_NOTE, (_SALT, salt))
         yield
         db.execute("COMMIT")
@@ -192,17 +140,9 @@ class LocalStore:
 
     def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
         """Begin to write all or nothing. It is on the disk when the result is there. A failed call may be repeated."""
-        if not (notes or self._unfinished) and (record := self._log.record(rows)):
-            self._writer.start(*record)
-            done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._held.append((done, None))
-            self._unfinished += 1
-            return done
 
         def work(db: sqlite3.Connection) -> None:
-            if not notes and (record := self._log.record(rows)):
-                _check(self._writer.write(*record))
-            else:
+            if notes or not self._log.append(rows):
                 with self._transaction(db):
                     db.executemany(_INSERT, rows)
                     db.executemany(_NOTE, notes.items())
@@ -290,6 +230,10 @@ def _note(db: sqlite3.Connection, key: str) -> bytes | None:
     return bytes(found[0][0]) if found else None
 
 
-def _check(code: int) -> None:
-    if code:
-        raise OSError(code, os.strerror(code))
+def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:
+    if done.cancelled():
+        return
+    if failure is None:
+        done.set_result(result)
+    else:
+        done.set_exception(failure)

@@ -7,7 +7,10 @@ take the rows and empty the log.
 
 from __future__ import annotations
 
+import fcntl
+import os
 import struct
+import sys
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -40,7 +43,7 @@ class Row(NamedTuple):
 
 
 class RowLog:
-    """The rows that are not in the database yet. The caller writes the records. After an error, close it."""
+    """The rows that are not in the database yet. After an error, close it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -74,20 +77,35 @@ class RowLog:
         """Whether nothing was appended since `restart`."""
         return self._salt is not None and not self._end
 
-    def record(self, rows: Sequence[Row]) -> tuple[bytes, int] | None:
-        """Add rows. Return their record and its offset in the file, or None if the database has to take them instead."""
+    def append(self, rows: Sequence[Row]) -> bool:
+        """Write rows, and wait for the disk. Return False if the database has to take them instead. Raises `OSError`."""
         size = sum(len(row.frames) for row in rows)
-        offset = self._end
-        if self._salt is None or offset >= FILE_BYTES or size > FRAMES_BYTES_MAX:
-            return None
+        if self._salt is None or self._end >= FILE_BYTES or size > FRAMES_BYTES_MAX:
+            return False
         body = msgspec.msgpack.encode(rows)
         record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
         record += bytes(-len(record) % BLOCK_BYTES)
+        _write_synced(self.path, record, self._end)
         self._end += len(record)
         self.rows += rows
-        return record, offset
+        return True
 
     def close(self) -> None:
         """Forget the rows, and take no more. Idempotent."""
         self._salt = None
         self.rows = []
+
+
+def _write_synced(path: Path, data: bytes, offset: int) -> None:
+    file = os.open(path, os.O_WRONLY)
+    try:
+        written = 0
+        while written < len(data):
+            written += os.pwrite(file, data[written:], offset + written)
+        if sys.platform == "darwin":
+            # There, `fsync` leaves the data in the cache of the disk.
+            fcntl.fcntl(file, fcntl.F_FULLFSYNC)
+        else:
+            os.fdatasync(file)
+    finally:
+        os.close(file)

@@ -11,7 +11,7 @@ from typing import Final
 
 from meshfold._native import between_turns
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.errors import MeshfoldError
 from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.live import Bridge
@@ -115,9 +115,6 @@ class ReaderWindow:
         try:
             if identity := identity or await self._find():
                 answer = await self._requester.ask(identity, "durable_position", query, ASK_S)
-        except ConfigError:
-            # An earlier version does not know the query, and gives no backpressure.
-            answer = {"seq": self._taken + self._tap.pending, "idle": False}
         except MeshfoldError:
             answer = None
         full = self._tap.pending >= self._capacity
