@@ -28,6 +28,9 @@ LONG_FILES = {
 }
 #: Generated files and licences. Their length and their words are not checked.
 GENERATED = ("Cargo.lock", "LICENSE", "requirements/", "docs/reference/api/", "docs/reference/commands.md")
+#: The code in which every task has an owner, and the file whose task belongs to the user who gets the `Reply`.
+OWNED_TASKS = ("consensus/python/", "mesh/python/", "ops/python/")
+REPLY = "mesh/python/meshfold/mesh/base/reply.py"
 TEXT_SUFFIXES = {
     ".py",
     ".pyi",
@@ -249,6 +252,15 @@ def abstract(root: Path, paths: list[Path]) -> Iterator[str]:
                 yield f"{path}:{node.lineno}: raises NotImplementedError: use @abstractmethod instead"
 
 
+def owned_tasks(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check that the parts of a node start no task on an event loop directly. ruff finds the functions of asyncio for that."""
+    checked = [path for path in paths if path.as_posix().startswith(OWNED_TASKS) and path.as_posix() != REPLY]
+    for path, tree in trees(root, checked, containing="create_task"):
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and node.attr == "create_task":
+                yield f"{path}:{node.lineno}: a task needs an owner: use Scope.spawn, or Subtasks"
+
+
 def tools_named(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that tools/README.md has a row for every tool."""
     told = root / "tools/README.md"
@@ -304,6 +316,7 @@ CHECKS: tuple[Check, ...] = (
     words,
     sleeps,
     abstract,
+    owned_tasks,
     tools_named,
     test_folders,
     registry,

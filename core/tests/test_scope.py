@@ -70,7 +70,7 @@ async def test_a_failure_is_logged_and_goes_to_the_nearest_supervisor(
     assert not node.failures
     (record,) = caplog.records
     assert record.getMessage() == "node/bridge/credit: sending has failed: KeyError: 'lost'"
-    assert record.exc_info is not None and record.exc_info[1] is error
+    assert record.exc_info and record.exc_info[1] is error
 
 
 async def test_without_a_supervisor_close_raises_the_failure() -> None:

@@ -33,6 +33,14 @@ def test_long_function_is_found_and_its_docstring_not_counted(tmp_path: Path) ->
     assert found(tidy.function_sizes, tmp_path, "a.py", f"def f():\n{body}    x = 2\n")
 
 
+def test_a_task_without_an_owner_is_found(tmp_path: Path) -> None:
+    bare = "self._runtime.loop.create_task(work())\n"
+    assert found(tidy.owned_tasks, tmp_path, "mesh/python/meshfold/mesh/live/a.py", bare)
+    assert found(tidy.owned_tasks, tmp_path, "ops/python/meshfold/ops/a.py", bare)
+    assert not found(tidy.owned_tasks, tmp_path, "mesh/tests/test_a.py", bare)
+    assert not found(tidy.owned_tasks, tmp_path, tidy.REPLY, bare)
+
+
 def test_unrelated_variables_in_one_assignment_are_found(tmp_path: Path) -> None:
     assert found(tidy.assignments, tmp_path, "a.py", "low, high = 0, 9\n")
     assert not found(tidy.assignments, tmp_path, "a.py", "low, high = high, low\n")

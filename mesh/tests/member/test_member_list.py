@@ -52,7 +52,8 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
             changes = (Changes.verified(one, runtime.voters_by_tag) for one in records)
             return [entry.state for one in changes for entry in one.entries.values()]
 
-        subscriber = MemberSubscriber(runtime, panel.session.scope, ask)
+        scope = panel.session.scope.child("subscriber")
+        subscriber = MemberSubscriber(runtime, scope, ask)
         assert {one.name for one in (await subscriber.everyone()).living} == {"hub", "panel"}
         subscriber.subscribe()
         async with mesh.node("edge"):
@@ -60,7 +61,7 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
         await until(lambda: "gone" in states() and runtime.directory.alive(hub.session.runtime.identity.tag))
         assert "edge" not in {one.name for one in (await subscriber.everyone()).living}
         assert all(query.wait and query.version for query in queries[1:])
-        await subscriber.close()
+        await scope.close()
 
         by_member = Changes("", 0, 0, {}, False).sign(runtime.keys, runtime.context.cluster)
         for forged in (by_member, records[0].replace(b"alive", b"gone"), records[0][:20], b""):

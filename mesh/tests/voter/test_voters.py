@@ -299,9 +299,8 @@ async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeo
     leader = await voters.leader()
     first, second = (voters.control(name).log for name in NAMES if name != leader)
     await until(lambda: first.status().leader == second.status().leader == leader)
-    wire = voters.control(leader)._raft
-    assert wire is not None
-    await wire.close()
+    wire: Any = voters.control(leader).log._wire
+    await wire._scope.close()
     await until(lambda: leader not in (first.status().leader, second.status().leader))
     # If the vote was split, the timeout decides.
     monkeypatch.setattr("meshfold.consensus.pace.Pace.election_ticks", property(lambda pace: 20))

@@ -192,7 +192,7 @@ async def test_a_reader_that_has_heard_no_producer_is_listed(mesh: LocalMesh) ->
         assert "has heard no producer" in (await command(mesh, "audit", "flow")).out
 
 
-async def test_a_node_whose_app_has_failed_is_silent(
+async def test_a_node_whose_app_has_failed_is_missed_and_the_voter_says_why(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def app(node: Node, stop: asyncio.Event) -> None:
@@ -204,6 +204,7 @@ async def test_a_node_whose_app_has_failed_is_silent(
         with pytest.raises(RuntimeError, match="the app failed: no device"):
             await run_node(mesh.node("edge"), _with_traceback(app))
         await until(lambda: hub.session.voter.silent_members() == ["edge"])
+        assert "edge has failed and ended: its app: RuntimeError: the app failed" in str(await told_by(hub))
 
 
 async def test_an_operator_that_raises_is_logged_and_doctor_warns(

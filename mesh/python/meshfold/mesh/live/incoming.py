@@ -120,13 +120,17 @@ class IncomingBridge(Bridge):
         self._subject = ""
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
         self.inlet = graph.links.inlet(route, name="bridge")
+        self._start(retained)
+
+    def _start(self, retained: RetainedClient) -> None:
+        route = self.route
         self._credit = CreditSender(
-            graph,
+            self._graph,
             route,
             self.inlet,
             scope=self._scope,
             send=self._send_credit,
-            with_payloads=form == "d",
+            with_payloads=self.form == "d",
         )
         self._catch_up = CatchUp(
             route.text,
@@ -135,7 +139,7 @@ class IncomingBridge(Bridge):
             push_retained=self._push_retained,
             push=self._push,
             on_following=self._check_ready,
-            reject=refusals.reject,
+            reject=self._reject,
         )
         self._scope.defer(self._close)
         self._scope.spawn_threadsafe("subscribing", self._subscribe)

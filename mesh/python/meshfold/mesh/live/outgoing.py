@@ -130,12 +130,15 @@ class OutgoingBridge(Bridge):
         #: events below this number were sent, or published before this bridge
         self._next_seq = self._graph.flow.published(route) + 1
         self._meta_requested_ns: int | None = None
+        self._start()
+
+    def _start(self) -> None:
         if self._credit is not None:
             self._tap.tell_credit(self._credit.credit.readers)
         self._scope.defer(self._close_tap)
         self._scope.defer(self._flush)
-        if write_server is not None:
-            self._scope.defer(write_server.close)
+        if self._write_server is not None:
+            self._scope.defer(self._write_server.close)
         self._scope.spawn_threadsafe("starting to send", self._run)
 
     def _on_ready(self) -> None:

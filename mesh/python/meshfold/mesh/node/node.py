@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 from meshfold._native import end_in_child
 from meshfold.consensus import LEASE_S, Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
-from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.concurrency.tasks import all_of, end_jobs
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import CONTRACTS
@@ -703,7 +703,7 @@ class Node:
             except MeshfoldError as error:
                 silent.append(f"{identity.name}: {error}")
 
-        await asyncio.gather(*map(ask, recipients.values()))
+        await all_of(map(ask, recipients.values()))
         return Answers({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
 
     def after_fork_in_child(self) -> None:

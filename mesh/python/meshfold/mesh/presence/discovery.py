@@ -11,7 +11,7 @@ from msgspec import structs
 
 from meshfold.core import Address
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import wait_for_event
+from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import HEARTBEAT_S
@@ -138,7 +138,7 @@ class Discovery:
         await self._introductions.run_round()
         introduced = self._contacts.introduced
         if runtime.quiet:
-            await asyncio.gather(*(self._follow(tag) for tag in introduced))
+            await all_of(self._follow(tag) for tag in introduced)
         elif introduced:
             await self._heartbeats.beat()
 

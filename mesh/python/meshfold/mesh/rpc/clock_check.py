@@ -13,7 +13,7 @@ import logging
 from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import wait_for_event
+from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.member.runtime import Runtime
@@ -127,7 +127,7 @@ class ClockCheck:
         others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
         asked = {other.tag: other for other in (*others, *suspects.values())}
         base_ms = self._base_ms()
-        answers = await asyncio.gather(*(self._offset(other) for other in asked.values()))
+        answers = await all_of(self._offset(other) for other in asked.values())
         offsets = {tag: offset for tag, offset in zip(asked, answers, strict=True) if offset is not None}
         self._compared_ms = base_ms
         self.offsets = {other.name: offsets[other.tag] for other in others if other.tag in offsets}

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import Backoff, wait_for_event
+from meshfold.core.concurrency.tasks import Backoff, all_of, wait_for_event
 from meshfold.core.errors import (
     ConfigError,
     GrantDenied,
@@ -347,7 +347,7 @@ class NatsTransport:
     async def _move(self, old: Connection | None, fresh: Connection) -> None:
         moving = [one for one in self._subscriptions if one.open]
         try:
-            inners = await asyncio.gather(*(fresh.subscribe(one.subject, one.moving()) for one in moving))
+            inners = await all_of(fresh.subscribe(one.subject, one.moving()) for one in moving)
         except MeshfoldError:
             for one in moving:
                 one.stayed()

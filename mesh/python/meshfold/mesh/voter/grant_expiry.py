@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.voter.control import Control
@@ -116,7 +117,7 @@ class GrantExpiry:
             async with self._store.choosing_rotations:
                 await self._rotate_keys(losses)
             self._check_consumers()
-            await asyncio.gather(*map(self._notify, {loss.grant.tag for loss in losses}))
+            await all_of(map(self._notify, {loss.grant.tag for loss in losses}))
 
     def _read_ends(self) -> None:
         known = self._expires_ms

@@ -9,12 +9,12 @@ leader, with a majority behind it, finds every key that was ever used. A receive
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from meshfold.consensus import RaftLog
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Versioned
 from meshfold.security import Epochs, KeyStore
@@ -97,11 +97,10 @@ class SharedKeys:
         """Write the digests of new keys to the log, and delete those of keys that are gone. Raises as the log."""
         noted = await self._log.snapshot(PREFIX)
         held = self.held()
-        await asyncio.gather(
-            *(
-                self._log.put(PREFIX + name, value)
-                for name, value in held.items()
-                if (known := noted.get(PREFIX + name)) is None or known.value != value
-            ),
-            *(self._log.delete(key) for key in noted if key.removeprefix(PREFIX) not in held),
-        )
+        puts = [
+            self._log.put(PREFIX + name, value)
+            for name, value in held.items()
+            if (known := noted.get(PREFIX + name)) is None or known.value != value
+        ]
+        deletes = [self._log.delete(key) for key in noted if key.removeprefix(PREFIX) not in held]
+        await all_of([*puts, *deletes])

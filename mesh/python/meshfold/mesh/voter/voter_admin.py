@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, NamedTuple
 
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
@@ -52,7 +53,7 @@ async def _states(runtime: Runtime, requester: Requester, nodes: Iterable[Identi
             certificate = IssuerCertificate.parse(replica.certificate) if replica.certificate else None
             states[node.tag] = _State(replica, certificate)
 
-    await asyncio.gather(*map(ask, nodes))
+    await all_of(map(ask, nodes))
     return states
 
 

@@ -20,6 +20,7 @@ from dataclasses import replace
 from typing import Final
 
 from meshfold.consensus import RaftLog
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.enrolment.voter_state import VoterState
@@ -208,7 +209,7 @@ class VoterChanges:
                     answer = await self._requester.ask(voter, call, request, as_voter=True)
                 answers.append((voter, answer))
 
-        await asyncio.gather(*map(ask, voters))
+        await all_of(map(ask, voters))
         return answers
 
     async def _follow(self, sender: Identity, request: CatchUp) -> None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout
 from meshfold.core.model.registry import ExitCode
 
@@ -64,7 +64,7 @@ async def ask_status(node: Any) -> Everyone:
             silent.append(f"{name}: {error}")
 
     if silent:
-        await asyncio.gather(*map(ask_again, tuple(answers)))
+        await all_of(map(ask_again, tuple(answers)))
     return Everyone(answers, tuple(sorted(silent)))
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import msgspec
 import typer
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.protocol.elections import WORK_LIST, WithTask
@@ -31,7 +32,6 @@ class _Listing(NamedTuple):
 
 
 async def _all(node: Node) -> _Listing:
-    import asyncio
 
     queues: list[QueueSnapshot] = []
     silent: list[str] = []
@@ -42,7 +42,7 @@ async def _all(node: Node) -> _Listing:
         except MeshfoldError as error:
             silent.append(f"{name}: {error.what}")
 
-    await asyncio.gather(*map(add, (await node.query(WORK_LIST, WithTask("queue"))).works))
+    await all_of(map(add, (await node.query(WORK_LIST, WithTask("queue"))).works))
     return _Listing(sorted(queues, key=lambda queue: queue.name), sorted(silent))
 
 

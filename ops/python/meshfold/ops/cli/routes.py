@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 from meshfold.core import Action, Address, Route, Schema, event_document
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
 from meshfold.mesh.protocol.flow_totals import backlog_text, backlogs_of, behind_text, reader_of, totals_of
 from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STATE, AskState, Purge, RouteState
@@ -159,7 +160,7 @@ async def _latest_events(node: Any, row: dict[str, Any]) -> list[dict[str, Any]]
     text = row["address"]
 
     async def ask(*names: str) -> list[dict[str, Any]]:
-        answers = await asyncio.gather(*(node.query("latest", node=name, route=text) for name in names))
+        answers = await all_of(node.query("latest", node=name, route=text) for name in names)
         return [answer["event"] for answer in answers if answer["event"]]
 
     if events := await ask(*row["owners"]):

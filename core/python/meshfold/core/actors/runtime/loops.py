@@ -83,6 +83,8 @@ class LoopWorker(Worker):
     def _ended(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
         self._bell.set()
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._step.report_failure(None, reason_of(error))
 
     async def _run(self, tick: Tick[Any]) -> None:
         error: BaseException | None = None

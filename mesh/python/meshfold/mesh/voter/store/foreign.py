@@ -7,12 +7,12 @@ are removed by number, many at once.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, TypeAlias
 
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import NotLeader
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.store.catalog import Catalog
@@ -97,7 +97,7 @@ class ForeignMessages:
                 await self._purge(pattern)
         # Also after a purge: the server stores subjects that no pattern matches, such as those that end in `>`.
         while numbers := list(self._waiting)[:AT_ONCE]:
-            await asyncio.gather(*(self._stream.delete(self._name, seq) for seq in numbers))
+            await all_of(self._stream.delete(self._name, seq) for seq in numbers)
             for seq in numbers:
                 del self._waiting[seq]
 

@@ -8,7 +8,6 @@ A message is counted only if its writer was entitled to store it. All others are
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 from collections import OrderedDict, deque
@@ -17,6 +16,7 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from meshfold.core import Address
+from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.site_names import is_mirror
@@ -313,7 +313,7 @@ class Ledger:
     async def save(self) -> None:
         """Save the usages and the head, so that the next leader continues here."""
         while some := list(self._unsaved)[:AT_ONCE]:
-            await asyncio.gather(*(self._catalog.put_usage(one, self.usage(one)) for one in some))
+            await all_of(self._catalog.put_usage(one, self.usage(one)) for one in some)
             self._unsaved.difference_update(some)
         counted, after_ms = self._settled
         if counted != self.head.counted or abs(after_ms - self.head.after_ms) >= IDLE_HEAD_MS:
@@ -355,7 +355,7 @@ class Ledger:
             return not expected or await self._stream.entries(self.head.stream, address) >= expected
 
         for start in range(0, len(addresses), AT_ONCE):
-            if not all(await asyncio.gather(*map(has_entries, addresses[start : start + AT_ONCE]))):
+            if not all(await all_of(map(has_entries, addresses[start : start + AT_ONCE]))):
                 return False
         return True
 

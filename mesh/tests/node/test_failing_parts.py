@@ -1,0 +1,324 @@
+"""An error in any task of a node is logged and shown, a node that has failed ends, and its end leaves nothing behind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from contextvars import ContextVar
+from typing import Any
+
+import pytest
+from meshfold.core import Graph, Route, Schema, route
+from meshfold.core.errors import WiringError
+from meshfold.mesh import Bridge, Node, Work
+from meshfold.mesh.node.local import LocalMesh
+from waiting import POLL_S, WAIT_S, until
+from working import LEASE_S, worker
+
+#: The name of the node in whose context a task was started.
+OWNER = ContextVar("OWNER", default="")
+#: A failure ends the other tasks of its bridge or work. With several of each, the node is started less often.
+COPIES = 4
+MIB = 2**20
+#: The caller gets the errors of the first two. nats-py logs that of its reading task, and reconnects when its pings time out.
+EXEMPT = ("answering a request", ": closing", "Client._read_loop")
+
+LEVEL = route("edge", "tank", "level", schema=Schema.float())
+
+
+class Bug(Exception):
+    """An error that no part expects."""
+
+
+class Trap(Coroutine[Any, Any, Any]):
+    """The coroutine of a task. It can replace the next cancellation by another exception."""
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+        self.function: str = inner.__qualname__
+        self.owner = OWNER.get()
+        self.number = next(NUMBERS)
+        self.bug: Bug | None = None
+
+    def send(self, value: Any) -> Any:
+        return self._inner.send(value)
+
+    def throw(self, error: Any, *rest: Any) -> Any:
+        if self.bug is not None:
+            error = self.bug
+            self.bug = None
+        return self._inner.throw(error)
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        raise AssertionError("only a task runs it")
+
+
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+async def traps() -> AsyncIterator[None]:
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(lambda loop, work, **options: asyncio.Task(Trap(work), loop=loop, **options))
+    yield
+    loop.set_task_factory(None)
+
+
+@contextlib.contextmanager
+def owned_by(name: str) -> Generator[None]:
+    token = OWNER.set(name)
+    try:
+        yield
+    finally:
+        OWNER.reset(token)
+
+
+def tasks_of(name: str) -> dict[asyncio.Task[Any], Trap]:
+    """All tasks that a node has started in any way, the newest first."""
+    traps = [(task, trap) for task in asyncio.all_tasks() if isinstance(trap := task.get_coro(), Trap)]
+    return {
+        task: trap for task, trap in sorted(traps, key=lambda pair: -pair[1].number) if trap.owner == name
+    }
+
+
+def kind_of(task: asyncio.Task[Any], trap: Trap) -> str:
+    """The name of a task, without what tells its copies apart."""
+    name = trap.function if task.get_name().startswith("Task-") else task.get_name()
+    return re.sub(r"-[0-9a-f]{12}|\d+", "", name)
+
+
+async def throw_into(task: asyncio.Task[Any], bug: Bug) -> bool:
+    """Raise an error where a task waits. Return False if it has ended before."""
+    trap = task.get_coro()
+    assert isinstance(trap, Trap)
+    trap.bug = bug
+    task.cancel()
+    await until(lambda: trap.bug is None or task.done())
+    return trap.bug is None
+
+
+async def status_of(node: Node) -> str:
+    return repr(await node.query("status", node=node.name))
+
+
+async def until_status_has(node: Node, text: str) -> None:
+    async with asyncio.timeout(WAIT_S):
+        while text not in await status_of(node):  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(10 * POLL_S)
+
+
+def is_logged(bug: Bug, caplog: pytest.LogCaptureFixture) -> bool:
+    return any(record.exc_info and record.exc_info[1] is bug for record in caplog.records)
+
+
+async def break_each_task(
+    open_node: Callable[[], Node],
+    app: Callable[[Node], Awaitable[list[Bridge | Work]]],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> str:
+    """Start a node again and again, until each kind of its tasks has had an error. Return their names."""
+    monkeypatch.setattr("meshfold.mesh.node.session.LEAVE_S", 10 * WAIT_S)
+    broken: list[str] = []
+    before = -1
+    while len(broken) > before:
+        before = len(broken)
+        async with contextlib.AsyncExitStack() as stack:
+            node = open_node()
+            with owned_by(node.name):
+                parts = await app(await stack.enter_async_context(node))
+            session = node.session
+            # The node is kept alive, so that one start serves for many tasks.
+            monkeypatch.setattr(session, "_fail", lambda error: None)
+            # The next success of a short task would clear its problem before it is seen.
+            monkeypatch.setattr(type(session.runtime.problems), "clear", lambda *args: None)
+            for task, trap in tasks_of(node.name).items():
+                kind = kind_of(task, trap)
+                if task.done() or task.cancelling() or kind in broken or kind.endswith(EXEMPT):
+                    continue
+                session.heartbeats.failure = ""
+                bug = Bug(f"in {kind}")
+                if not await throw_into(task, bug):
+                    continue
+                broken.append(kind)
+                await until_status_has(node, str(bug))
+                assert is_logged(bug, caplog), kind
+                for part in parts:
+                    if part.state == "failed":
+                        await part.close()
+                if session.voter.control is not None and session.voter.control.log.disk_trouble():
+                    break
+        assert not tasks_of(node.name)
+    return "\n".join(broken)
+
+
+async def no_app(node: Node) -> list[Bridge | Work]:
+    return []
+
+
+@pytest.mark.slow
+async def test_an_error_in_any_task_of_a_voter_is_in_the_log_and_in_status(
+    mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = await break_each_task(lambda: mesh.node("hub"), no_app, caplog, monkeypatch)
+    for name in (
+        "log control: writing",
+        "raft: sending",
+        "rotating keys",
+        "keeping durable",
+        "renewing the login",
+    ):
+        assert name in broken, broken
+
+
+@pytest.mark.slow
+async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
+    mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def numbers(owner: str, name: str) -> Route[int]:
+        return route(owner, "numbers", name, schema=Schema.int())
+
+    def work_on(node: Node) -> Work:
+        number = next(NUMBERS)
+
+        def copy(graph: Graph) -> None:
+            graph.pipe(stored[0]).map(abs).into(numbers("line", f"out{number}"))
+
+        return node.singleton(f"line/work{number}", lease=LEASE_S, keep_bytes=MIB, state_bytes=MIB)(copy)
+
+    async def app(node: Node) -> list[Bridge | Work]:
+        node.graph.stream(live, capacity=8, overflow="block")
+        queue = node.queue(f"line/work{next(NUMBERS)}", stored[0], lease=LEASE_S)
+        assert queue.work is not None
+        works = [queue.work, *(work_on(node) for _ in range(2 * COPIES))]
+        bridges = [
+            node.share(LEVEL),
+            node.read(live),
+            node.share(numbers("edge", "last"), contract="latest", keep_bytes=MIB),
+            node.share(numbers("edge", "all"), contract="at_least_once", keep_bytes=MIB),
+            node.read(stored[0], contract="effectively_once", name="reader"),
+            *(node.read(read, name="reader") for read in stored[1:]),
+        ]
+        parts: list[Bridge | Work] = [*bridges, *works]
+        for part in parts:
+            await part.ready(WAIT_S)
+        node.queue("line/jobs", stored[1], host=False).consumer()
+        await until(lambda: any("Settlements.run" in task.get_name() for task in asyncio.all_tasks()))
+        return parts
+
+    live = numbers("hub", "live")
+    stored = [numbers("hub", f"stored{number}") for number in range(COPIES + 1)]
+    async with worker(mesh, "hub") as hub:
+        hub.share(live)
+        for shared in stored:
+            await hub.share(shared, contract="at_least_once", keep_bytes=MIB).ready(WAIT_S)
+        hub.queue("line/jobs", stored[1], lease=LEASE_S)
+        worker(mesh, "edge")
+        broken = await break_each_task(lambda: mesh.node("edge"), app, caplog, monkeypatch)
+    for name in (
+        "heartbeats: sending",
+        "committing",
+        "storing: sending",
+        ": reading",
+        "the roster",
+        "leasing",
+    ):
+        assert name in broken, broken
+
+
+def task_named(node: Node, name: str) -> asyncio.Task[Any]:
+    (task,) = (task for task in node.session.scope.tasks() if task.get_name().endswith(name))
+    return task
+
+
+async def test_a_node_that_has_failed_ends_its_block_and_the_voter_says_why(
+    mesh: LocalMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    bug = Bug("no such\nkey")
+    async with mesh.node("hub") as hub:
+        with pytest.raises(Bug), owned_by("edge"):
+            async with mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
+                await throw_into(task_named(edge, "heartbeats: sending"), bug)
+                await asyncio.Event().wait()
+        assert is_logged(bug, caplog)
+        assert not tasks_of("edge")
+        await until_status_has(hub, "edge has failed and ended: sending: Bug: no such key")
+        assert "retire" not in await status_of(hub)
+        async with mesh.node("edge"):
+            await until(lambda: not hub.session.voter.silent_members())
+            assert "has failed" not in await status_of(hub)
+
+
+async def test_a_failed_node_closes_by_itself_if_its_program_does_not_leave_the_block(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail() -> None:
+        raise Bug
+
+    monkeypatch.setattr("meshfold.mesh.node.session.LEAVE_S", 0.0)
+    with pytest.raises(Bug):
+        async with mesh.node("hub") as hub:
+            hub.session.scope.call_soon(fail)
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            await until(lambda: hub.session.scope.closed)
+            assert not hub.transport.connected
+
+
+async def test_a_bridge_fails_alone_and_is_a_problem_until_it_is_closed(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*args: object) -> None:
+        raise Bug("cannot seal")
+
+    level = route("hub", "tank", "level", schema=Schema.float())
+    async with mesh.node("hub") as hub:
+        bridge = await hub.share(level).ready(WAIT_S)
+        monkeypatch.setattr(bridge, "_sealed", fail)
+        hub.graph.publish(level, 1.0)
+        await until_status_has(hub, f"the bridge of {level.text} has failed: Bug: cannot seal")
+        with pytest.raises(Bug):
+            await bridge.ready()
+        await bridge.close()
+        assert "has failed" not in await status_of(hub)
+        closed = await hub.share(level).ready(WAIT_S)
+        await closed.close()
+        with pytest.raises(WiringError, match="was closed"):
+            await closed.ready()
+
+
+async def test_a_cleanup_that_fails_leaves_no_task_no_connection_and_no_lock(mesh: LocalMesh) -> None:
+    def fail() -> None:
+        raise Bug
+
+    with pytest.raises(Bug), owned_by("hub"):
+        async with mesh.node("hub") as hub:
+            transport = hub.transport
+            await hub.share(route("hub", "tank", "level", schema=Schema.float())).ready(WAIT_S)
+            for stage in hub.session._stages:
+                stage.defer(fail)
+    assert not tasks_of("hub")
+    assert not transport.connected
+    async with mesh.node("hub"):
+        pass
+
+
+async def test_a_start_that_fails_closes_what_it_has_opened(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*args: object) -> None:
+        raise Bug
+
+    with monkeypatch.context() as patched, pytest.raises(Bug), owned_by("hub"):
+        patched.setattr("meshfold.mesh.member.enrolment.join_server.JoinServer.start", fail)
+        async with mesh.node("hub"):
+            pass
+    assert not tasks_of("hub")
+    async with mesh.node("hub"):
+        pass
