@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from typing import Any, Final
+from typing import Any, Final, TypedDict
 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -29,7 +29,16 @@ from meshfold.security.key_tree import wrap
 from meshfold.security.keyring import Keyring
 from meshfold.security.keys import NodeKeys
 
-__all__ = ("TAG_BYTES", "EventFrame", "Sealer", "box_info", "section_aad", "signed_bytes", "subkey")
+__all__ = (
+    "TAG_BYTES",
+    "BatchFields",
+    "EventFrame",
+    "Sealer",
+    "box_info",
+    "section_aad",
+    "signed_bytes",
+    "subkey",
+)
 
 SIG_DOMAIN: Final = b"MF1 sig"
 TAG_BYTES: Final = 16
@@ -78,6 +87,18 @@ def _smaller(data: bytes, flags: int, flag: int) -> tuple[bytes, int]:
     """Compress a section if that makes it smaller, and set `flag` then."""
     packed = pack(data)
     return (packed, flags | flag) if len(packed) < len(data) else (data, flags)
+
+
+class BatchFields(TypedDict):
+    """The parameters of `Sealer.events` that are the same for all frames of a batch."""
+
+    schema_id: bytes
+    first_seq: int
+    count: int
+    hlc: int
+    policy_epoch: int
+    compress: bool
+    secrecy: Secrecy
 
 
 class Sealer(Guarded):

@@ -28,6 +28,7 @@ from meshfold.mesh.protocol.live import Beginning
 from meshfold.mesh.protocol.records import SHORT_TEXT_MAX, Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.security import EventFrame
+from meshfold.security.seal import BatchFields
 
 __all__ = ("OutgoingBridge",)
 
@@ -344,7 +345,7 @@ class OutgoingBridge(Bridge):
         :raises TooLarge: if it is too large even for chunks
         """
         schema = self.route.schema
-        fields: dict[str, Any] = {
+        fields: BatchFields = {
             "schema_id": schema.id,
             "first_seq": batch.first_seq,
             "count": batch.count,
@@ -412,7 +413,7 @@ class OutgoingBridge(Bridge):
             "credit": self._credit_counters(),
         }
 
-    def _credit_counters(self) -> dict[str, Any]:
+    def _credit_counters(self) -> dict[str, object]:
         if self._credit is None:
             return {}
         credit = self._credit.credit

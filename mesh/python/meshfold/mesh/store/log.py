@@ -55,6 +55,7 @@ from meshfold.mesh.store.jetstream import JetStream
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.proofs import Proofs
 from meshfold.security import Header, Identity, Opened
+from meshfold.security.seal import BatchFields
 from meshfold.security.stored import stored_address
 
 __all__ = ("DurableLog",)
@@ -164,11 +165,10 @@ class DurableLog:
         :param address: what the frames are bound to, if they hold no events
         :raises TooLarge: if it has more than 64 MiB
         """
-        fields: dict[str, Any] = {
+        fields: BatchFields = {
             "schema_id": schema_id or route.schema.id,
             "first_seq": batch.first_seq,
             "count": batch.count,
-            "meta": envelope.wrap(batch.meta),
             "hlc": stamp,
             "policy_epoch": self._runtime.policy_epoch,
             "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
@@ -176,12 +176,13 @@ class DurableLog:
         }
         sealer = self._runtime.sealer
         address = stored_address(address or route.addr)
+        meta = envelope.wrap(batch.meta)
         payload = batch.payload
-        if len(fields["meta"]) + len(payload) <= INLINE_BYTES_MAX:
-            return [sealer.events(address, payload=payload, **fields).whole()]
-        frames = sealer.chunks(address, payload=payload, **fields)
-        if len(fields["meta"]) <= INLINE_BYTES_MAX:
-            frames.append(sealer.events(address, payload=b"", **fields))
+        if len(meta) + len(payload) <= INLINE_BYTES_MAX:
+            return [sealer.events(address, meta=meta, payload=payload, **fields).whole()]
+        frames = sealer.chunks(address, meta=meta, payload=payload, **fields)
+        if len(meta) <= INLINE_BYTES_MAX:
+            frames.append(sealer.events(address, meta=meta, payload=b"", **fields))
         return [frame.whole() for frame in frames]
 
     async def open(
