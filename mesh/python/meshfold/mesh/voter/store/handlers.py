@@ -191,7 +191,7 @@ class StoreHandlers:
             _check_fits(query, token, known)
         if query.token and (known is None or token.number > known.token):
             check_leadership(query.proof, self._runtime.voters, sender.tag, token.election, token.number)
-        schema = query.schema
+        schema: dict[str, object] = query.schema
         if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
             schema = {"name": str(schema.get("name"))[:200]}
         secret, founder = (os.urandom(32), sender.tag) if known is None else (known.secret, known.founder)
