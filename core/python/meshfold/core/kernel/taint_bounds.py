@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from meshfold import _native
+from meshfold._native import bound_taints as native_bound_taints
+from meshfold._native import taint_bound as native_taint_bound
 from meshfold.core.model.registry import Taint
 from meshfold.core.model.route import Route
 
@@ -31,12 +32,12 @@ class TaintBound:
 
 def bound_taints(graph: GraphBase, r: Route[Any], taints: Iterable[Taint | str]) -> None:
     """See `Flow.bound_taints`."""
-    _native.bound_taints(graph, r, [str(taint) for taint in taints])
+    native_bound_taints(graph, r, [str(taint) for taint in taints])
 
 
 def taint_bound(graph: GraphBase, r: Route[Any]) -> TaintBound:
     """See `Flow.taint_bound`."""
-    declared, seen = _native.taint_bound(graph, r)
+    declared, seen = native_taint_bound(graph, r)
     return TaintBound(
         r.text,
         None if declared is None else frozenset(map(Taint, declared)),

@@ -9,7 +9,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshfold import _native
+from meshfold._native import event_span as native_event_span
+from meshfold._native import (
+    trace_bridge,
+    trace_bridging,
+    trace_counts,
+    trace_ignored,
+    trace_start,
+    trace_stop,
+    trace_take,
+)
 from meshfold.core.model.ids import parse_event_id
 
 if TYPE_CHECKING:
@@ -78,34 +87,34 @@ class Tracing:
             raise ValueError(f"ratio is {ratio}; use a number from 0 to 1")
         bound = min(_HALF - 1, int(ratio * _HALF))
         roots, records = (_UNBOUNDED if rate is None else rate for rate in (roots_per_s, records_per_s))
-        _native.trace_start(self._graph, bound, roots if ratio > 0 else 0, records)
+        trace_start(self._graph, bound, roots if ratio > 0 else 0, records)
 
     def stop(self) -> None:
         """Stop recording. Events of sampled traces still carry the decision to other nodes."""
-        _native.trace_stop(self._graph)
+        trace_stop(self._graph)
 
     def take(self, limit: int = 1024) -> list[SpanRecord]:
         """Remove and return up to `limit` records, oldest first."""
-        return [SpanRecord(*row) for row in _native.trace_take(self._graph, limit)]
+        return [SpanRecord(*row) for row in trace_take(self._graph, limit)]
 
     def counts(self) -> tuple[int, int]:
         """Return the number of records made, and how many of these were dropped.
 
         Records are dropped if there are too many per second, or if they are not taken in time.
         """
-        return _native.trace_counts(self._graph)
+        return trace_counts(self._graph)
 
     def ignored(self) -> int:
         """Return how many trace contexts from outside were invalid. Their events were accepted, in new traces."""
-        return _native.trace_ignored(self._graph)
+        return trace_ignored(self._graph)
 
     def bridging(self, batch: Batch, limit: int) -> list[SpanRecord]:
         """Return up to `limit` of the records that `bridged` will complete for a batch."""
-        return [SpanRecord(*row) for row in _native.trace_bridging(self._graph, batch, limit)]
+        return [SpanRecord(*row) for row in trace_bridging(self._graph, batch, limit)]
 
     def bridged(self, batch: Batch, error: str | None = None) -> None:
         """Record that the sampled events of a batch were sent to the broker, or the error."""
-        _native.trace_bridge(self._graph, batch, error)
+        trace_bridge(self._graph, batch, error)
 
 
 def event_span(event: str) -> bytes:
@@ -113,4 +122,4 @@ def event_span(event: str) -> bytes:
 
     :raises WiringError: if `event` is not an event id
     """
-    return _native.event_span(*parse_event_id(event))
+    return native_event_span(*parse_event_id(event))
