@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshfold.mesh.protocol.members import InviteRow, MemberRow
+from meshfold.mesh.protocol.members import InviteRow, RecordedMember
 from meshfold.ops.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
 from msgspec import structs
 
@@ -19,7 +19,7 @@ def test_no_voter_is_removed_before_every_pod_has_reported() -> None:
 
 
 def test_a_silent_member_is_kept_while_it_may_be_a_pod_that_is_cut_off() -> None:
-    living = MemberRow(
+    living = RecordedMember(
         "web-1", "1", [], alive=True, retired=False, voter=False, incarnation=None, not_after_ms=0
     )
     members = [living, structs.replace(living, id="2", alive=False)]

@@ -12,7 +12,7 @@ import pytest
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold.mesh import protocol
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING, Call, Change, Nothing, Record
+from meshfold.mesh.protocol.call import NOTHING, Call, ChangeRequest, Nothing, Record
 from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 from msgspec import inspect, structs
 
@@ -75,8 +75,8 @@ def test_a_malformed_request_or_answer_is_refused() -> None:
 def test_a_call_with_the_wrong_rule_for_unknown_fields_cannot_be_declared() -> None:
     for request, answer, changes_mesh in (
         (Record, Record, True),
-        (Change, Record, False),
-        (Change, Change, True),
+        (ChangeRequest, Record, False),
+        (ChangeRequest, ChangeRequest, True),
     ):
         with pytest.raises(TypeError, match="must be a"):
             Call(
@@ -92,6 +92,9 @@ def test_a_call_with_the_wrong_rule_for_unknown_fields_cannot_be_declared() -> N
 
 async def test_each_call_is_served_by_the_nodes_that_it_names(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
+        for node in (hub, edge):
+            # These parts are made when they are first used.
+            assert node.session.durable and node.session.failover.queues
         at_voter = {
             served.call
             for served in hub.session.responder._served.values()

@@ -11,7 +11,7 @@ from meshfold.mesh.member.authorization import missing_grant
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.store import DURABLE_STORE, StoreSummary
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import VoterListing
@@ -74,7 +74,7 @@ class Administration:
 
     async def change_policy(
         self,
-        call: Call[RequestT, Signed[AnswerT]],
+        call: Call[RequestT, SignedChange[AnswerT]],
         request: RequestT,
         done: Callable[[AnswerT, PolicyRecord], bool],
     ) -> AnswerT:

@@ -18,7 +18,7 @@ __all__ = (
     "AnswerT",
     "Answers",
     "Call",
-    "Change",
+    "ChangeRequest",
     "Count",
     "Nothing",
     "Record",
@@ -36,7 +36,7 @@ class Record(msgspec.Struct, frozen=True):
     """The base class of answers, of requests that only ask, and of their parts. Unknown fields are ignored."""
 
 
-class Change(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class ChangeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The base class of requests that change the mesh, and of their parts. Unknown fields are refused.
 
     Fields with their default are not sent, so an older node refuses only a request that uses what it does not know.
@@ -67,14 +67,14 @@ class Call(Generic[RequestT, AnswerT]):
     timeout_s: float
     #: whether executing the same request twice does no harm; if not, it is never sent again once it may have arrived
     repeatable: bool
-    #: whether it changes grants, keys, members or other state that nodes share; then `request` is a `Change`
+    #: whether it changes grants, keys, members or other state that nodes share; then `request` is a `ChangeRequest`
     changes_mesh: bool
     #: whether the answer is about routes; it then carries the grants of its sender, against which it is checked
     about_routes: bool = False
 
     def __post_init__(self) -> None:
         if self.request is not dict and _refuses_unknown_fields(self.request) != self.changes_mesh:
-            base = "Change" if self.changes_mesh else "Record"
+            base = "ChangeRequest" if self.changes_mesh else "Record"
             raise TypeError(f"the request of `{self.name}` must be a {base}")
         if _refuses_unknown_fields(self.answer):
             raise TypeError(f"the answer of `{self.name}` must be a Record")

@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 
 __all__ = (
     "LOG_GET",
@@ -42,7 +42,7 @@ class LogValue(Record, frozen=True):
     version: Count
 
 
-class LogCommand(Change, frozen=True):
+class LogCommand(ChangeRequest, frozen=True):
     """A change of one key."""
 
     #: the name of an `Op`

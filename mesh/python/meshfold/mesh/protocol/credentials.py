@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Nothing, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Nothing, Record
 
 __all__ = (
     "CHALLENGE",
@@ -33,7 +33,7 @@ class Challenge(Record, frozen=True):
     challenge: bytes
 
 
-class Possession(Change, frozen=True):
+class Possession(ChangeRequest, frozen=True):
     """Proves to one voter that the sender holds the key of its grants."""
 
     challenge: bytes
@@ -41,7 +41,7 @@ class Possession(Change, frozen=True):
     incarnation: bytes
 
 
-class FetchKeys(Change, frozen=True):
+class FetchKeys(ChangeRequest, frozen=True):
     """Registers the sender as a member, and asks for what its grants entitle it to."""
 
     grants: list[bytes]

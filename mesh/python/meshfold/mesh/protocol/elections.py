@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 
 __all__ = (
     "ELECTION_CAMPAIGN",
@@ -42,7 +42,7 @@ _Token = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 _Ms = Annotated[int, msgspec.Meta(ge=0, le=2**32)]
 
 
-class Campaign(Change, frozen=True):
+class Campaign(ChangeRequest, frozen=True):
     """Asks for the lease of an election."""
 
     name: str
@@ -70,7 +70,7 @@ class CampaignResult(Record, frozen=True):
     retry_ms: _Ms = 0
 
 
-class HeldLease(Change, frozen=True):
+class HeldLease(ChangeRequest, frozen=True):
     """Names a lease of the sender."""
 
     name: str
@@ -91,7 +91,7 @@ class GroupName(Record, frozen=True):
     name: str
 
 
-class StepDown(Change, frozen=True):
+class StepDown(ChangeRequest, frozen=True):
     """Names an election, or `control`."""
 
     name: str
@@ -123,7 +123,7 @@ class TaskProducer(Record, frozen=True):
     producer: bytes
 
 
-class CandidateReport(Change, frozen=True):
+class CandidateReport(ChangeRequest, frozen=True):
     """Says that the sender is a candidate for a work."""
 
     work: str

@@ -6,8 +6,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Nothing, Record
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold.mesh.protocol.policy import SignedChange
 
 __all__ = (
     "GRANT_ISSUE",
@@ -88,7 +88,7 @@ class GrantDetails(Record, frozen=True):
     links: list[GrantLink]
 
 
-class IssueGrant(Change, frozen=True):
+class IssueGrant(ChangeRequest, frozen=True):
     """A grant that an issuer has signed."""
 
     grant: bytes
@@ -113,7 +113,7 @@ class GrantIssued(Record, frozen=True):
     not_after_ms: int
 
 
-class RevokeGrant(Change, frozen=True):
+class RevokeGrant(ChangeRequest, frozen=True):
     """Names a grant by its whole id."""
 
     id: str
@@ -141,7 +141,7 @@ GRANT_SHOW: Final = Call(
 GRANT_ISSUE: Final = Call(
     "grant_issue",
     IssueGrant,
-    Signed[GrantIssued],
+    SignedChange[GrantIssued],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=True,
@@ -150,7 +150,7 @@ GRANT_ISSUE: Final = Call(
 GRANT_REVOKE: Final = Call(
     "grant_revoke",
     RevokeGrant,
-    Signed[GrantRevocation],
+    SignedChange[GrantRevocation],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=True,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from meshfold.mesh.protocol.call import Call, Change, Nothing, Record
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold.mesh.protocol.policy import SignedChange
 
 __all__ = (
     "KEY_DECLARE",
@@ -44,7 +44,7 @@ class EpochList(Record, frozen=True):
     suite: int
 
 
-class RotateKey(Change, frozen=True):
+class RotateKey(ChangeRequest, frozen=True):
     """Names an address, or a prefix that ends in `>`."""
 
     route: str
@@ -60,13 +60,13 @@ class Rotation(Record, frozen=True):
     packets: int
 
 
-class DeclareShreddable(Change, frozen=True):
+class DeclareShreddable(ChangeRequest, frozen=True):
     """Names the address of a route that the sender owns."""
 
     route: str
 
 
-class ShredKey(Change, frozen=True):
+class ShredKey(ChangeRequest, frozen=True):
     """Names an epoch of a shreddable route."""
 
     route: str
@@ -89,7 +89,7 @@ KEY_LIST: Final = Call(
 KEY_ROTATE: Final = Call(
     "key_rotate",
     RotateKey,
-    Signed[Rotation],
+    SignedChange[Rotation],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=True,
@@ -108,7 +108,7 @@ KEY_DECLARE: Final = Call(
 KEY_SHRED: Final = Call(
     "key_shred",
     ShredKey,
-    Signed[Shredding],
+    SignedChange[Shredding],
     answered_by="leader",
     timeout_s=60.0,
     repeatable=True,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from meshfold.mesh.protocol.call import Call, Change, Nothing, Record
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold.mesh.protocol.policy import SignedChange
 
 __all__ = (
     "INVITE_LIST",
@@ -21,9 +21,9 @@ __all__ = (
     "InviteRow",
     "MemberIdentity",
     "MemberName",
-    "MemberRow",
-    "MemberRows",
     "PutInvite",
+    "RecordedMember",
+    "RecordedMembers",
     "RefusedCopy",
     "RetiredMember",
     "WhichMember",
@@ -43,7 +43,7 @@ class MemberIdentity(Record, frozen=True):
     identity: bytes
 
 
-class MemberRow(Record, frozen=True):
+class RecordedMember(Record, frozen=True):
     """A member as the control log and the answering voter know it."""
 
     name: str
@@ -57,25 +57,25 @@ class MemberRow(Record, frozen=True):
     not_after_ms: int
 
 
-class MemberRows(Record, frozen=True):
+class RecordedMembers(Record, frozen=True):
     """Every member in the control log, by name."""
 
-    nodes: list[MemberRow]
+    nodes: list[RecordedMember]
 
 
-class WhichMember(Change, frozen=True):
+class WhichMember(ChangeRequest, frozen=True):
     """Names a member by its name, its id, or the beginning of its id."""
 
     node: str
 
 
-class RetiredMember(MemberRow, frozen=True):
+class RetiredMember(RecordedMember, frozen=True):
     """A member that is revoked from this policy epoch on."""
 
     policy_epoch: int
 
 
-class ChooseCopy(Change, frozen=True):
+class ChooseCopy(ChangeRequest, frozen=True):
     """Names the incarnation that goes on, of a member of which two copies were seen."""
 
     node: str
@@ -89,7 +89,7 @@ class RefusedCopy(Record, frozen=True):
     policy_epoch: int
 
 
-class PutInvite(Change, frozen=True):
+class PutInvite(ChangeRequest, frozen=True):
     """A token that was made or withdrawn in the folder of a voter."""
 
     #: an encoded `Invite`
@@ -120,7 +120,7 @@ class InviteList(Record, frozen=True):
     invites: list[InviteRow]
 
 
-class WithdrawInvite(Change, frozen=True):
+class WithdrawInvite(ChangeRequest, frozen=True):
     """Names a token by its id, or the beginning of it."""
 
     id: str
@@ -136,12 +136,18 @@ MEMBER: Final = Call(
     changes_mesh=False,
 )
 MEMBER_LIST: Final = Call(
-    "members", Nothing, MemberRows, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+    "members",
+    Nothing,
+    RecordedMembers,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
 )
 MEMBER_RETIRE: Final = Call(
     "member_retire",
     WhichMember,
-    Signed[RetiredMember],
+    SignedChange[RetiredMember],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=True,
@@ -150,7 +156,7 @@ MEMBER_RETIRE: Final = Call(
 MEMBER_REMOVE: Final = Call(
     "member_rm",
     WhichMember,
-    MemberRow,
+    RecordedMember,
     answered_by="leader",
     timeout_s=10.0,
     repeatable=False,
@@ -159,7 +165,7 @@ MEMBER_REMOVE: Final = Call(
 NODE_DECIDE: Final = Call(
     "node_decide",
     ChooseCopy,
-    Signed[RefusedCopy],
+    SignedChange[RefusedCopy],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=False,

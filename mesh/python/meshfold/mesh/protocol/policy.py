@@ -1,4 +1,4 @@
-"""Calls between voters that sign the policy and share its keys, and `Signed`, the answer to a change of the policy."""
+"""Calls between voters that sign the policy and share its keys, and `SignedChange`, the answer to a change of the policy."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Final, Generic, TypeVar
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Count, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Record
 
 __all__ = (
     "KEYS_PAGE_MAX",
@@ -16,7 +16,7 @@ __all__ = (
     "KeyNames",
     "PolicySignature",
     "SignPolicy",
-    "Signed",
+    "SignedChange",
     "VoterKeys",
 )
 
@@ -29,7 +29,7 @@ KEYS_PAGE_MAX: Final = 32
 NEW_KEYS_MAX: Final = 8192
 
 
-class Signed(Record, Generic[ChangeT], frozen=True):
+class SignedChange(Record, Generic[ChangeT], frozen=True):
     """What a voter says that it has changed, and the policy record in which the asker verifies that."""
 
     change: ChangeT
@@ -37,7 +37,7 @@ class Signed(Record, Generic[ChangeT], frozen=True):
     policy: bytes
 
 
-class SignPolicy(Change, frozen=True):
+class SignPolicy(ChangeRequest, frozen=True):
     """The leader's proposal of a policy record."""
 
     record: bytes

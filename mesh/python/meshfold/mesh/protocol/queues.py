@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold.core.flow.mailbox import GroupSnapshot
-from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 
 __all__ = (
     "JOBS_MAX",
@@ -44,7 +44,7 @@ REASON_CHARS_MAX: Final = 500
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 
 
-class MemberQuery(Change, frozen=True):
+class MemberQuery(ChangeRequest, frozen=True):
     """A query of a consumer. As `queue_leave`, it returns the consumer's jobs to the queue."""
 
     queue: str
@@ -81,7 +81,7 @@ class Leased(Record, frozen=True):
     jobs: bytes
 
 
-class Outcome(Change, array_like=True, frozen=True):
+class Outcome(ChangeRequest, array_like=True, frozen=True):
     """How a consumer ends a lease."""
 
     ticket: Count
@@ -143,7 +143,7 @@ class QueueSnapshot(Record, frozen=True):
     counters: dict[str, int]
 
 
-class Redrive(Change, frozen=True):
+class Redrive(ChangeRequest, frozen=True):
     """`queue_redrive`: deliver dead letters again."""
 
     queue: str

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 from meshfold.mesh.protocol.live import ChunkQuery
 from meshfold.mesh.protocol.paging import Page
 
@@ -99,7 +99,7 @@ class Writer(Record, frozen=True):
     grants: list[bytes]
 
 
-class Declare(Change, frozen=True):
+class Declare(ChangeRequest, frozen=True):
     """The query `durable_declare`: the sender is going to store a route."""
 
     route: str
@@ -256,7 +256,7 @@ class Checked(Record, frozen=True):
     saved_seq: int
 
 
-class Trim(Change, frozen=True):
+class Trim(ChangeRequest, frozen=True):
     """The query `durable_trim`: remove the entries before a number, unless the generation has changed."""
 
     route: str
@@ -271,7 +271,7 @@ class Trimmed(Record, frozen=True):
     done: bool
 
 
-class Purge(Change, frozen=True):
+class Purge(ChangeRequest, frozen=True):
     """The query `durable_purge`: remove everything of a route, and free its space."""
 
     route: str
@@ -300,7 +300,7 @@ class StoreSummary(Record, frozen=True):
     away: tuple[str, ...] = ()
 
 
-class Acknowledge(Change, frozen=True):
+class Acknowledge(ChangeRequest, frozen=True):
     """The query `durable_acknowledge`, to a producer: the sender has its events up to a number."""
 
     route: str

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from meshfold.mesh.protocol.call import Call, Change, Count, Nothing, Record
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold.mesh.protocol.policy import SignedChange
 
 __all__ = (
     "RAFT_CHANNEL",
@@ -19,9 +19,9 @@ __all__ = (
     "VOTER_SIGN",
     "VOTER_STATE",
     "Appoint",
-    "CatchUp",
     "ChangeVoters",
     "GracePeriod",
+    "LeaderPosition",
     "ListSignature",
     "Replica",
     "SetGrace",
@@ -67,7 +67,7 @@ class VoterListing(Record, frozen=True):
     voters: list[VoterRow]
 
 
-class Appoint(Change, frozen=True):
+class Appoint(ChangeRequest, frozen=True):
     """Gives a member the issuer that a proposed voter list names for it."""
 
     voter_state: bytes
@@ -76,7 +76,7 @@ class Appoint(Change, frozen=True):
     files: dict[str, bytes]
 
 
-class ChangeVoters(Change, frozen=True):
+class ChangeVoters(ChangeRequest, frozen=True):
     """Finishes a change that was decided, then takes the proposal as far as possible, if there is one."""
 
     proposal: bytes = b""
@@ -90,7 +90,7 @@ class VoterProgress(Record, frozen=True):
     voter_state: bytes
 
 
-class CatchUp(Change, frozen=True):
+class LeaderPosition(ChangeRequest, frozen=True):
     """What a voter must know before it takes part in a change: the leader's log up to an index, and its voter lists."""
 
     index: Count
@@ -103,7 +103,7 @@ class ListSignature(Record, frozen=True):
     signature: bytes
 
 
-class SetGrace(Change, frozen=True):
+class SetGrace(ChangeRequest, frozen=True):
     """How long routes keep working without a voter."""
 
     seconds: float
@@ -131,11 +131,17 @@ VOTER_CHANGE: Final = Call(
     changes_mesh=True,
 )
 VOTER_READY: Final = Call(
-    "voter_ready", CatchUp, Nothing, answered_by="voter", timeout_s=2.0, repeatable=True, changes_mesh=True
+    "voter_ready",
+    LeaderPosition,
+    Nothing,
+    answered_by="voter",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 VOTER_SIGN: Final = Call(
     "voter_sign",
-    CatchUp,
+    LeaderPosition,
     ListSignature,
     answered_by="voter",
     timeout_s=2.0,
@@ -145,7 +151,7 @@ VOTER_SIGN: Final = Call(
 VOTER_GRACE: Final = Call(
     "voter_grace",
     SetGrace,
-    Signed[GracePeriod],
+    SignedChange[GracePeriod],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=True,

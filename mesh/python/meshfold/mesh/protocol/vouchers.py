@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold.mesh.protocol.call import Call, Change, Record
+from meshfold.mesh.protocol.call import Call, ChangeRequest, Record
 
 __all__ = (
     "SITE_OPEN",
@@ -18,7 +18,7 @@ __all__ = (
 )
 
 
-class Vouch(Change, frozen=True):
+class Vouch(ChangeRequest, frozen=True):
     """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
 
     recipient: bytes

@@ -62,7 +62,7 @@ from meshfold.mesh.protocol.grants import (
     ShowGrant,
 )
 from meshfold.mesh.protocol.members import MEMBER, MemberIdentity, MemberName
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers, Responder
 from meshfold.mesh.voter.control import Control
@@ -271,7 +271,7 @@ class GrantHandlers:
                 await self._log.delete(prefix + name)
         return bool(expired)
 
-    async def issue(self, sender: Identity, request: IssueGrant) -> Signed[GrantIssued]:
+    async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
         """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
         grant = Grant.parse(request.grant)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
@@ -285,7 +285,7 @@ class GrantHandlers:
             self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
         ]
         await self.notify(grant.tag)
-        return Signed(
+        return SignedChange(
             GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms), record.encode()
         )
 
@@ -304,7 +304,7 @@ class GrantHandlers:
         since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
         return Opens(pattern, since_ms, list(epochs))
 
-    async def revoke(self, sender: Identity, request: RevokeGrant) -> Signed[GrantRevocation]:
+    async def revoke(self, sender: Identity, request: RevokeGrant) -> SignedChange[GrantRevocation]:
         """Answer `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
         saved = await self._log.get(f"{GRANTS}{request.id}")
         if saved is None:
@@ -329,7 +329,7 @@ class GrantHandlers:
         # The policy drops a revocation when the grant has expired. Without a mark it is not renewed after that.
         for revoked in {grant.hash, *replaced}:
             await self._log.delete(f"{RENEWABLE}{revoked.hex()}")
-        return Signed(GrantRevocation(request.id, record.policy_epoch), record.encode())
+        return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
 
     def _renewals(self, grant: Grant) -> list[bytes]:
         """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""

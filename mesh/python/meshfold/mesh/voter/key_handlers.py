@@ -42,7 +42,7 @@ from meshfold.mesh.protocol.keys import (
     ShredKey,
 )
 from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopy
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.records import Checkpoint
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
@@ -186,7 +186,7 @@ class KeyHandlers:
         ]
         return EpochList(rows, record.policy_epoch, record.suite)
 
-    async def rotate(self, sender: Identity, request: RotateKey) -> Signed[Rotation]:
+    async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
         """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
         path = self._path(request.route)
         self._require_admin(
@@ -198,7 +198,7 @@ class KeyHandlers:
         rotation = Rotation(
             ".".join(last.path) or ">", last.epoch, last.activate_ms, self._store.packets - before
         )
-        return Signed(rotation, record.encode())
+        return SignedChange(rotation, record.encode())
 
     async def declare(self, sender: Identity, request: DeclareShreddable) -> Nothing:
         """Answer `key_declare`: the owner of a route makes it shreddable."""
@@ -207,7 +207,7 @@ class KeyHandlers:
         await self._store.declare_shreddable(address)
         return NOTHING
 
-    async def shred(self, sender: Identity, request: ShredKey) -> Signed[Shredding]:
+    async def shred(self, sender: Identity, request: ShredKey) -> SignedChange[Shredding]:
         """Answer `key_shred`: erase an epoch of a shreddable route here and at every grantee. The answer names who confirmed.
 
         :raises WiringError: if the route is not shreddable
@@ -226,7 +226,7 @@ class KeyHandlers:
             done = identity is not None and await self._confirms(identity, name)
             (confirmed if done else missing).append(runtime.directory.name_of(tag))
         shredding = Shredding(address.short, request.epoch, sorted(set(confirmed)), sorted(set(missing)))
-        return Signed(shredding, record.encode())
+        return SignedChange(shredding, record.encode())
 
     async def _confirms(self, grantee: Identity, name: str) -> bool:
         """Ask a grantee until it has erased an epoch. The policy may still be on its way."""
@@ -246,7 +246,7 @@ class KeyHandlers:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
         return any(self._runtime.book.probe(tag, action, address).allowed for action in actions)
 
-    async def decide(self, sender: Identity, request: ChooseCopy) -> Signed[RefusedCopy]:
+    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopy]:
         """Answer `node_decide`: accept one incarnation of a node of which two copies were seen."""
         self._require_admin(sender, "decide between two copies of a node")
         name = request.node
@@ -266,4 +266,4 @@ class KeyHandlers:
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)
-        return Signed(RefusedCopy(refused.hex(), record.policy_epoch), record.encode())
+        return SignedChange(RefusedCopy(refused.hex(), record.policy_epoch), record.encode())

@@ -18,12 +18,12 @@ from meshfold.mesh.protocol.members import (
     MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
-    MemberRow,
-    MemberRows,
+    RecordedMember,
+    RecordedMembers,
     RetiredMember,
     WhichMember,
 )
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.member_registry import FORMER, PREFIX
@@ -48,14 +48,14 @@ class MemberHandlers:
         handlers.serve(MEMBER_RETIRE, self.retire)
         handlers.serve(MEMBER_REMOVE, self.remove)
 
-    async def members(self, sender: Identity, request: Nothing) -> MemberRows:
+    async def members(self, sender: Identity, request: Nothing) -> RecordedMembers:
         """Answer `members`: every member in the log, by name."""
         if not self._runtime.book.grants_of(sender.tag):
             require_action(self._runtime.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
-        return MemberRows(sorted(rows, key=lambda row: (row.name, row.id)))
+        return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
 
-    async def retire(self, sender: Identity, request: WhichMember) -> Signed[RetiredMember]:
+    async def retire(self, sender: Identity, request: WhichMember) -> SignedChange[RetiredMember]:
         """Answer `member_retire`: revoke the key and every grant of a member.
 
         :raises ConfigError: if no member matches, several do, or it is a voter
@@ -76,9 +76,9 @@ class MemberHandlers:
                 await store.revoke([identity.node_pub, *(grant.hash for grant in grants)], None)
         record = store.record
         retired = RetiredMember(**structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch)
-        return Signed(retired, record.encode())
+        return SignedChange(retired, record.encode())
 
-    async def remove(self, sender: Identity, request: WhichMember) -> MemberRow:
+    async def remove(self, sender: Identity, request: WhichMember) -> RecordedMember:
         """Answer `member_rm`: delete the record of a retired member. Its key stays revoked.
 
         :raises ConfigError: if no member matches, several do, or it is not retired
@@ -123,11 +123,11 @@ class MemberHandlers:
         revoked = self._control.policy_store.record.revoked
         return [grant for grant in grants if grant.tag == identity.tag and grant.hash not in revoked]
 
-    def _row(self, identity: Identity) -> MemberRow:
+    def _row(self, identity: Identity) -> RecordedMember:
         runtime = self._runtime
         own = runtime.is_ours(identity)
         incarnation = runtime.graph.incarnation if own else runtime.directory.incarnation(identity.tag)
-        return MemberRow(
+        return RecordedMember(
             name=identity.name,
             id=identity.tag.hex(),
             roles=list(identity.roles),

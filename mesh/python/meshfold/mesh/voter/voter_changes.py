@@ -28,16 +28,16 @@ from meshfold.mesh.member.grace import check_grace
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing
-from meshfold.mesh.protocol.policy import Signed
+from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import (
     VOTER_CHANGE,
     VOTER_GRACE,
     VOTER_READY,
     VOTER_SIGN,
-    CatchUp,
     ChangeVoters,
     GracePeriod,
+    LeaderPosition,
     ListSignature,
     SetGrace,
     VoterProgress,
@@ -195,10 +195,10 @@ class VoterChanges:
         return decided
 
     async def _ask_each(
-        self, voters: Iterable[Identity], call: Call[CatchUp, AnswerT]
+        self, voters: Iterable[Identity], call: Call[LeaderPosition, AnswerT]
     ) -> list[tuple[Identity, AnswerT]]:
         """Ask voters at once. Return those that answered, with their answers."""
-        request = CatchUp(self._control.log.state.applied, self._known.state().encode())
+        request = LeaderPosition(self._control.log.state.applied, self._known.state().encode())
         answers: list[tuple[Identity, AnswerT]] = []
 
         async def ask(voter: Identity) -> None:
@@ -212,7 +212,7 @@ class VoterChanges:
         await all_of(map(ask, voters))
         return answers
 
-    async def _follow(self, sender: Identity, request: CatchUp) -> None:
+    async def _follow(self, sender: Identity, request: LeaderPosition) -> None:
         """Return when this voter has applied the leader's log, and will still know the learners after a restart."""
         self._known.take(VoterState.decode(request.voter_state))
         self._runtime.require_voter(sender)
@@ -223,13 +223,13 @@ class VoterChanges:
             raise _not_yet(f"{self._runtime.name} has not caught up")
         await self._voter_list.save()
 
-    async def ready(self, sender: Identity, request: CatchUp) -> Nothing:
+    async def ready(self, sender: Identity, request: LeaderPosition) -> Nothing:
         """Answer `voter_ready` when this voter has the log up to an index, and every key that it lists."""
         await self._follow(sender, request)
         await self._control.signing.catch_up()
         return NOTHING
 
-    async def sign(self, sender: Identity, request: CatchUp) -> ListSignature:
+    async def sign(self, sender: Identity, request: LeaderPosition) -> ListSignature:
         """Answer `voter_sign`: our signature of the list that our own log has as the next one."""
         await self._follow(sender, request)
         saved = self._control.log.state.values.get(NEXT_KEY)
@@ -239,7 +239,7 @@ class VoterChanges:
         self._check(decided)
         return ListSignature(decided.sign(self._runtime.keys))
 
-    async def grace(self, sender: Identity, request: SetGrace) -> Signed[GracePeriod]:
+    async def grace(self, sender: Identity, request: SetGrace) -> SignedChange[GracePeriod]:
         """Answer `voter_grace`: set how long routes keep working without a voter.
 
         :raises ConfigError: if the period is too short or too long
@@ -249,4 +249,4 @@ class VoterChanges:
         grace_ms = check_grace(request.seconds)
         record = await store.change(lambda old: replace(old, grace_ms=grace_ms))
         await store.publish()
-        return Signed(GracePeriod(grace_ms / 1000), record.encode())
+        return SignedChange(GracePeriod(grace_ms / 1000), record.encode())

@@ -13,8 +13,8 @@ from meshfold.mesh.protocol.members import (
     MEMBER_RETIRE,
     NODE_DECIDE,
     ChooseCopy,
-    MemberRow,
-    MemberRows,
+    RecordedMember,
+    RecordedMembers,
     RefusedCopy,
     RetiredMember,
     WhichMember,
@@ -29,7 +29,7 @@ __all__ = ("decide", "ls", "retire", "rm")
 Which = Annotated[str, typer.Argument(help="a member's name, or its id or the beginning of it")]
 
 
-def _state(row: MemberRow) -> str:
+def _state(row: RecordedMember) -> str:
     if row.retired:
         return "retired"
     return "here" if row.alive else "away"
@@ -42,7 +42,7 @@ def ls(call: Call) -> None:
     Example: meshfold node ls
     """
 
-    def lines(answer: MemberRows) -> list[str]:
+    def lines(answer: RecordedMembers) -> list[str]:
         return [
             f"{row.name:<16} {row.id}  {_state(row):<8}{' voter' if row.voter else ''}"
             f" identity until {time.strftime('%Y-%m-%d', time.gmtime(row.not_after_ms / 1000))}"

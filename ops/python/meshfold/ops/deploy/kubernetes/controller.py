@@ -7,7 +7,7 @@ import re
 import time
 from typing import Final
 
-from meshfold.mesh.protocol.members import MemberRow, MemberRows
+from meshfold.mesh.protocol.members import RecordedMember, RecordedMembers
 from meshfold.mesh.protocol.voters import VoterListing
 from meshfold.ops.deploy.kubernetes import api
 from meshfold.ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
@@ -63,7 +63,7 @@ class Controller:
 
     def _retire_members(self, pod: VoterPod, pods: dict[str, list[str]]) -> bool:
         """Retire the members whose pods are gone. Return whether all others are alive."""
-        members = [row for row in pod.read(MemberRows, "node", "ls").nodes if not row.voter]
+        members = [row for row in pod.read(RecordedMembers, "node", "ls").nodes if not row.voter]
         now = time.monotonic()
         silent = 0
         gone = _former_voters(pod, members)
@@ -78,7 +78,7 @@ class Controller:
             if now - since >= GONE_S:
                 pod.run("node", "retire", member)
                 log.info(
-                    "retired %s, because its pod is gone", pod.read(MemberRow, "node", "rm", member).name
+                    "retired %s, because its pod is gone", pod.read(RecordedMember, "node", "rm", member).name
                 )
         return not silent and not gone
 
@@ -102,7 +102,7 @@ def _change_voters(pod: VoterPod) -> None:
         log.info("voter %s %s: done", verb, name)
 
 
-def _former_voters(pod: VoterPod, members: list[MemberRow]) -> set[str]:
+def _former_voters(pod: VoterPod, members: list[RecordedMember]) -> set[str]:
     """Return the ids of the silent members that ran in a voter's pod, and no longer have one."""
     wanted = _wanted_voters(pod)
     return {

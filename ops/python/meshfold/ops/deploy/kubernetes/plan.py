@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
-from meshfold.mesh.protocol.members import InviteRow, MemberRow
+from meshfold.mesh.protocol.members import InviteRow, RecordedMember
 from meshfold.security.join import FLEET_SUFFIX_CHARS
 
 __all__ = ("TOKEN_DAYS", "Plan", "Worker", "gone_members", "is_due", "of_fleet", "voter_changes")
@@ -59,7 +59,7 @@ def of_fleet(fleet: str, name: str) -> bool:
     return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
 
 
-def gone_members(members: Collection[MemberRow], pods: int) -> set[str]:
+def gone_members(members: Collection[RecordedMember], pods: int) -> set[str]:
     """Return the ids of the members of one kind of workers that have no pod.
 
     While fewer members are alive than pods run, a silent member may be a pod that is cut off. Then the result is empty.
