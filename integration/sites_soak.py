@@ -29,6 +29,8 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node, sites
 from meshfold.mesh.base.files import write_private
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.broker.server import find_server, guarded
 from meshfold.mesh.transport.connect import connect_within
@@ -109,15 +111,17 @@ async def run_site(args: argparse.Namespace) -> None:
         folders = sites.LinkFolder.all(mesh.state_dir)
         await until(lambda: sum(map(len, got.values())) >= total * len(others))
         await meet(args, "arrived")
-        await until(lambda: all(sites.verify(folder)["equal"] for folder in folders))
+        await until(lambda: all(sites.verify(folder).equal for folder in folders))
         links = [sites.status(one) for one in folders]
-        flow = await reader.query("flow", node="reader", timeout=WAIT_S)
+        flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader", timeout=WAIT_S)
         await meet(args, "verified")
-    sent, frames, repairs = (sum(one[f"{key}_bytes"] for one in links) for key in ("sent", "frame", "repair"))
+    sent, frames, repairs = (
+        sum(getattr(one, f"{key}_bytes") for one in links) for key in ("sent", "frame", "repair")
+    )
     result = {
         "site": mesh.name,
         "complete_and_in_order": list(got.values()) == [list(range(total))] * len(others),
-        "unexplained": sum(abs(row["unexplained"]) for row in flow["routes"]),
+        "unexplained": sum(abs(row.unexplained) for row in flow.flow),
         "frame_bytes": frames,
         "ratio": round((sent - repairs) / frames, 3),
         "repair_bytes": repairs,

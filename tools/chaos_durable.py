@@ -20,8 +20,11 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Node
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability
 from meshfold.security.caveat import Caveat, CaveatKind
 
@@ -169,8 +172,8 @@ class Durable(Workload):
             if count
         ]
         if wrong:
-            answers = (await self.driver.query("status"))["answers"]
-            wrong += [problem for status in answers.values() for problem in status["problems"]]
+            answers = (await self.driver.query_all(REPORT, AskReport())).answers
+            wrong += [problem.line for status in answers.values() for problem in status.problems]
         return {"acknowledged": len(acknowledged), **figures}, wrong
 
     async def _compare(
@@ -181,8 +184,8 @@ class Durable(Workload):
             if time.monotonic() > end:
                 break
             await asyncio.sleep(1.0)
-        rows = (await node.query("flow", node=node.name, timeout=WAIT_S))["routes"]
+        rows = (await node.query(ROWS, AskRows(ACCOUNTING), node=node.name, timeout=WAIT_S)).flow
         return tally(acknowledged, *received) | {
-            "unexplained": sum(abs(row["unexplained"]) for row in rows),
-            "dropped": sum(sum(row["dropped"].values()) for row in rows),
+            "unexplained": sum(abs(row.unexplained) for row in rows),
+            "dropped": sum(sum(row.dropped.values()) for row in rows),
         }

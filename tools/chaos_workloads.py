@@ -20,6 +20,7 @@ from meshfold.core import Event, Schema, route
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.model.registry import Taint
 from meshfold.mesh import Node
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 
 EVENTS_PER_S: Final = 2000
@@ -198,15 +199,15 @@ class Events(Workload):
         return dict(json.loads((self.mesh.folder / f"{name}.json").read_text()))
 
     async def _account(self, name: str) -> dict[str, Any]:
-        rows = (await self.driver.query("flow", node=name, timeout=WAIT_S))["routes"]
+        rows = (await self.driver.query(ROWS, AskRows(("flow",)), node=name, timeout=WAIT_S)).flow
         sums = {
-            key: sum(abs(row[key]) for row in rows)
+            key: sum(abs(getattr(row, key)) for row in rows)
             for key in ("offered", "delivered", "replayed", "pending", "unexplained")
         }
         return (
             self._report(name)
             | sums
-            | {"dropped": sum((Counter(row["dropped"]) for row in rows), Counter[str]())}
+            | {"dropped": sum((Counter(row.dropped) for row in rows), Counter[str]())}
         )
 
 

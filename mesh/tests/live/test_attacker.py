@@ -300,8 +300,8 @@ async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: Local
                 f"{counted} counted, seed {seed}, {attacker.did}"
             )
             flow = await operator.audit_flow()
-            assert flow["unexplained"] == 0, f"seed {seed}"
-            assert all(not row["dropped"] for row in flow["routes"]), f"seed {seed}"
+            assert flow.unexplained == 0, f"seed {seed}"
+            assert all(not row.dropped for row in flow.routes), f"seed {seed}"
         finally:
             await attacker.transport.close()
 

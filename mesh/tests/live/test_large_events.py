@@ -37,7 +37,7 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
             await hub.session.runtime.transport.publish(message.subject, message.data)
             break
         flow = await operator.audit_flow()
-        assert flow["unexplained"] == 0
+        assert flow.unexplained == 0
         assert hub.session.runtime.refusals.rejected["replay"] >= before
 
 

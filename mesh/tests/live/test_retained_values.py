@@ -64,7 +64,7 @@ async def test_a_late_reader_gets_the_newest_value_of_every_key_before_anything_
         last = {event.key: event.value for event in seen}
         assert last == {key: event.value for key, event in edge.graph.latest_by_key(STATE).items()}
         flow = await panel.audit_flow()
-        assert flow["unexplained"] == 0
+        assert flow.unexplained == 0
 
 
 async def test_a_thousand_routes_are_ready_and_have_their_values_together(mesh: LocalMesh) -> None:
@@ -276,6 +276,6 @@ async def test_what_was_lost_on_the_way_comes_back_if_it_is_the_newest_of_its_ke
         await until(lambda: len(seen) == 2)
         assert sorted((event.key, event.seq) for event in seen) == [("a", 2), ("b", 4)]
         row = panel.session.bridges.incoming[STATE.address].flow("panel")[0]
-        assert (row["dropped"], row["unexplained"]) == ({"link_loss": 3}, 0)
+        assert (row.dropped, row.unexplained) == ({"link_loss": 3}, 0)
         assert refetched_text(row) == ", of which 1 came later"
-        assert totals_of([row | {"producer_name": "edge", "ended": False}])["lost"] == 2
+        assert totals_of([row]).lost == 2

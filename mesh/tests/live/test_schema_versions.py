@@ -72,7 +72,7 @@ async def test_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh: L
         assert hub.session.runtime.refusals.rejected["schema"] == 0
         flow = await hub.audit_flow()
     assert bridge.counters["delivered"] == 50
-    assert flow["unexplained"] == 0
+    assert flow.unexplained == 0
 
 
 async def test_an_event_its_upcaster_refuses_is_counted_and_the_others_go_on(mesh: LocalMesh) -> None:

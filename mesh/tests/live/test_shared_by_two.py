@@ -9,7 +9,9 @@ from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability
 from waiting import POLL_S, until
 
@@ -58,13 +60,11 @@ async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh)
             # The next heartbeats say what each sent.
             async with asyncio.timeout(WAIT_S):
                 while True:
-                    rows = (await panel.query("flow", node="panel"))["routes"]
-                    if [row["published"] for row in rows] == [10, 10]:
+                    rows = (await panel.query(ROWS, AskRows(ACCOUNTING), node="panel")).flow
+                    if [row.published for row in rows] == [10, 10]:
                         break
                     await asyncio.sleep(POLL_S)
             # The panel may have the last event before the other producer has it.
             await until(lambda: len(heard["a"]) >= 20 and len(heard["b"]) >= 20)
             assert sorted(heard["a"]) == sorted(heard["b"]) == list(range(20))
-            assert [(row["offered"], row["delivered"], row["unexplained"]) for row in rows] == [
-                (10, 10, 0)
-            ] * 2
+            assert [(row.offered, row.delivered, row.unexplained) for row in rows] == [(10, 10, 0)] * 2

@@ -18,7 +18,9 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold.mesh.live.outgoing import TAP_EVENTS_MAX
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.records import Credit
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows, FlowRow
 from waiting import until
 
 WAIT_S = 30.0
@@ -60,7 +62,7 @@ def taken(stream: Stream[Any], count: int) -> list[Any]:
     return found
 
 
-async def accounts(hub: Node, r: Any = NUMBERS) -> dict[str, Any]:
+async def accounts(hub: Node, r: Any = NUMBERS) -> FlowRow:
     """The row of the accounting equation at the hub, once both ends have exchanged counters."""
     heard = hub.session.runtime.directory
     before = {tag: last.counter for tag in heard.tags() if (last := heard.last(tag)) is not None}
@@ -70,9 +72,9 @@ async def accounts(hub: Node, r: Any = NUMBERS) -> dict[str, Any]:
         return last is not None and (last.closing or last.counter > counter + 1)
 
     await until(lambda: all(fresh(tag, counter) for tag, counter in before.items()))
-    flow = await hub.query("flow", node="hub")
-    (row,) = [row for row in flow["routes"] if row["route"] == r.text]
-    return dict(row)
+    flow = await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")
+    (row,) = [row for row in flow.flow if row.route == r.text]
+    return row
 
 
 async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its_window(
@@ -95,8 +97,8 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
         assert out(edge)["dropped"] == {}
         row = await accounts(hub)
         assert hub.session.runtime.refusals.rejected["limit"] == 0
-    assert (row["offered"], row["delivered"], row["pending"]) == (5000, 5000, 0)
-    assert (row["dropped"], row["unexplained"]) == ({}, 0)
+    assert (row.offered, row.delivered, row.pending) == (5000, 5000, 0)
+    assert (row.dropped, row.unexplained) == ({}, 0)
 
 
 async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_takes(
@@ -117,7 +119,7 @@ async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_tak
         # What a reader holds up is no failure of this node.
         assert edge.session.bridges.outgoing[NUMBERS.address].stalled_s() == 0.0
         row = await accounts(hub)
-        assert (row["offered"], row["delivered"], row["pending"], row["unexplained"]) == (100, 16, 84, 0)
+        assert (row.offered, row.delivered, row.pending, row.unexplained) == (100, 16, 84, 0)
 
 
 async def test_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_counts_as_a_member(
@@ -214,7 +216,7 @@ async def test_words_of_credit_that_are_lost_are_said_again(
         assert await drained(stream, 300) == list(range(300))
         row = await accounts(hub)
     assert lost > 0
-    assert (row["delivered"], row["dropped"], row["unexplained"]) == (300, {}, 0)
+    assert (row.delivered, row.dropped, row.unexplained) == (300, {}, 0)
 
 
 async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
@@ -260,7 +262,7 @@ async def test_block_holds_the_publisher_up_and_reject_refuses_it(mesh: LocalMes
         await asyncio.to_thread(publisher.join)
         assert found == list(range(more))
         row = await accounts(hub)
-    assert (row["delivered"], row["dropped"], row["unexplained"]) == (more, {}, 0)
+    assert (row.delivered, row.dropped, row.unexplained) == (more, {}, 0)
 
 
 def out_edge(node: Node) -> int:
@@ -278,8 +280,8 @@ async def test_without_block_the_oldest_go_counted_at_both_ends_before_any_frame
         await until(lambda: out(edge)["delivered"] == 8)
         edge.graph.publish_many(NUMBERS, list(range(TAP_EVENTS_MAX + 500)))
         row = await accounts(hub)
-        assert row["dropped"] == {"overflow_oldest": 500}
-        assert (row["delivered"], row["pending"], row["unexplained"]) == (8, TAP_EVENTS_MAX, 0)
+        assert row.dropped == {"overflow_oldest": 500}
+        assert (row.delivered, row.pending, row.unexplained) == (8, TAP_EVENTS_MAX, 0)
         assert taken(stream, 8) == [0] * 8
         found: list[int] = []
         async with asyncio.timeout(WAIT_S):
@@ -288,8 +290,8 @@ async def test_without_block_the_oldest_go_counted_at_both_ends_before_any_frame
                 await asyncio.sleep(0)
         assert found[:100] == list(range(500, 600))
         row = await accounts(hub)
-        assert row["dropped"] == {"overflow_oldest": 500}
-        assert row["unexplained"] == 0
+        assert row.dropped == {"overflow_oldest": 500}
+        assert row.unexplained == 0
 
 
 async def test_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_nobody_up(
@@ -332,7 +334,7 @@ async def test_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
                 delivery.ack()
         assert found == sent
         row = await accounts(hub, FRAMES)
-    assert (row["delivered"], row["dropped"], row["unexplained"]) == (20, {}, 0)
+    assert (row.delivered, row.dropped, row.unexplained) == (20, {}, 0)
 
 
 async def test_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
@@ -350,7 +352,7 @@ async def test_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
                 await asyncio.sleep(0)
         assert found == list(range(1000))
         row = await accounts(hub)
-    assert (row["offered"], row["delivered"], row["unexplained"]) == (1000, 1000, 0)
+    assert (row.offered, row.delivered, row.unexplained) == (1000, 1000, 0)
 
 
 async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -> None:

@@ -16,11 +16,14 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment import attenuate_from
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.node import Node
-from meshfold.mesh.node.graph_queries import GrantedSight
+from meshfold.mesh.node.granted_sight import GrantedSight
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.node_queries import AUDIT, EXPLAIN, AskAudit, AskExplain
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.ops.cli import app as cli
 from meshfold.security import Grant, StartRecord, read_audit
+from raw_calls import raw_call
 from sealed_routes import signed
 from waiting import until
 
@@ -37,9 +40,11 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
             with pytest.raises(GrantDenied):
                 outsider.read(FLOW)
             with pytest.raises(GrantDenied):
-                await outsider.session.requester.ask(outsider.session.runtime.voters[0], "audit", {}, WAIT_S)
-        found = await operator.query("audit", node="hub", count=500)
-        report = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"]))
+                await outsider.session.requester.ask(
+                    outsider.session.runtime.voters[0], AUDIT, AskAudit(), WAIT_S
+                )
+        found = await operator.query(AUDIT, AskAudit(count=500), node="hub")
+        report = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub))
         assert report.broken == ""
         assert report.signed_to == report.seq
         refused = [entry for entry in report.entries if not entry["allowed"]]
@@ -54,7 +59,7 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
         pass
     lines = [line for line in again.read_bytes().split(b"\n") if line]
     assert len(lines) >= before
-    assert read_audit(lines, bytes.fromhex(found["node_pub"])).broken == ""
+    assert read_audit(lines, bytes.fromhex(found.node_pub)).broken == ""
 
 
 async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) -> None:
@@ -70,10 +75,10 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
         # The panel has two contacts, and only one of them owns the route that it reads.
         for node, read in ((panel, FLOW), (viewer, state)):
             await node.read(read).ready(WAIT_S)
-        why = await panel.query("explain", node="panel", route=FLOW.text, action="OWN")
-        assert why["decision"] == "denied"
-        found = await panel.query("audit", node="panel", count=500)
-    entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
+        why = await panel.query(EXPLAIN, AskExplain(route=FLOW.text, action="OWN"), node="panel")
+        assert why.decision == "denied"
+        found = await panel.query(AUDIT, AskAudit(count=500), node="panel")
+    entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
     assert [entry for entry in entries if entry["action"] == "OWN" and not entry["allowed"]] == []
 
 
@@ -89,8 +94,8 @@ async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> N
         ):
             assert not list(runtime.claims._granted(stranger, [RouteUse("w", unknown.text)]))
             assert not GrantedSight(runtime, stranger).sees(Action.META_READ, unknown)
-        found = await edge.query("audit", node="edge", count=500)
-    entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
+        found = await edge.query(AUDIT, AskAudit(count=500), node="edge")
+    entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
     assert [entry for entry in entries if entry["route"] == unknown.short] == []
 
 
@@ -99,12 +104,12 @@ async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> 
         raise NoQuorum("no majority")
 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        hub.session.responder.answers("busy", busy)
+        hub.session.responder.serve(raw_call("busy"), busy)
         for name, error in (("busy", NoQuorum), ("unknown", ConfigError)):
             with pytest.raises(error):
-                await edge.query(name, node="hub")
-        found = await hub.query("audit", node="hub", count=500)
-    entries = read_audit([line.encode() for line in found["lines"]], bytes.fromhex(found["node_pub"])).entries
+                await edge.query(raw_call(name), {}, node="hub")
+        found = await hub.query(AUDIT, AskAudit(count=500), node="hub")
+    entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
     logged = {entry["action"]: (entry["allowed"], entry["because"]) for entry in entries}
     assert logged["ask busy"] == (True, "it failed: no majority") and not logged["ask ?"][0]
 
@@ -177,9 +182,9 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
             assert not hub.session.runtime.book.decide(made.tag, Action.META_READ, FLOW.addr).allowed
             await until(lambda: not reader.session.runtime.grants)
         explained = await operator.query(
-            "explain", node="hub", route=FLOW.address, action="META_READ", who="outsider"
+            EXPLAIN, AskExplain(route=FLOW.address, action="META_READ", who="outsider"), node="hub"
         )
-        assert "revoked by its link 2 of 3" in explained["because"]
+        assert "revoked by its link 2 of 3" in explained.because
         assert Grant.parse(made.raw).links[1].subject_pub == parent.subject_pub
 
 
@@ -211,8 +216,8 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
                 edge.session.runtime.clock.stamp(),
             )
             starts.note(clone, hub.session.runtime.clock.mono_ms())
-            status = await operator.query("status", node="hub")
-            assert any("two copies of edge" in problem for problem in status["problems"])
+            status = await operator.query(REPORT, AskReport(), node="hub")
+            assert any("two copies of edge" in problem.text for problem in status.problems)
             edge.graph.publish(FLOW, 2)
             await until(lambda: hub.session.runtime.opener.counters().get("incarnation", 0) > 0)
             latest = hub.graph.latest(FLOW)

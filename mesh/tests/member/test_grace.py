@@ -14,6 +14,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
 from meshfold.mesh.protocol.credentials import KEYS_OF, KeysOf
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.voters import VOTER_GRACE, SetGrace
 from meshfold.mesh.transport.login import jwt_expiry_s
 from separate_folders import founded
@@ -46,8 +47,10 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
             lambda: "grace period ends" in "".join(machines.nodes["edge"].session.runtime.problems.lines())
         )
         async with Node("panel", machines.context("panel"), quiet=True) as command:
-            answers = (await command.query("status"))["answers"]
-        assert "a revoked reader may still read" in "".join(answers["edge"]["problems"])
+            answers = (await command.query_all(REPORT, AskReport())).answers
+        assert "a revoked reader may still read" in "".join(
+            problem.text for problem in answers["edge"].problems
+        )
 
 
 async def test_restarts_and_a_clock_that_is_set_back_do_not_extend_the_period(

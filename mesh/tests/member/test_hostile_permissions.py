@@ -73,7 +73,7 @@ async def test_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
         edge.graph.publish(SECRET, "honest")
         await until(lambda: hub.graph.latest(SECRET) is not None and len(heard) > 0)
         assert all(message.data != b"forged" for message in heard)
-        assert any(row["action"] == "broker" for row in holder.session.runtime.refusals.recent)
+        assert any(row.action == "broker" for row in holder.session.runtime.refusals.recent)
 
 
 @pytest.mark.covers("HG22")

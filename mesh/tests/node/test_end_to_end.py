@@ -14,7 +14,10 @@ from meshfold.core.errors import ConfigError, GrantDenied, SchemaMismatch, Wirin
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability, Grant
 from waiting import until
 
@@ -70,11 +73,11 @@ async def test_the_accounting_equation_holds_after_a_clean_stop(mesh: LocalMesh)
             await reading
         async with mesh.node("operator") as operator:
             flow = await operator.audit_flow()
-    (row,) = [row for row in flow["routes"] if row["route"] == TEMPERATURE.text]
-    assert flow["unexplained"] == 0
-    assert row["offered"] == row["delivered"] == 2000
-    assert row["published"] == 2000
-    assert row["unknown_tail"] == 0
+    (row,) = [row for row in flow.routes if row.route == TEMPERATURE.text]
+    assert flow.unexplained == 0
+    assert row.offered == row.delivered == 2000
+    assert row.published == 2000
+    assert row.unknown_tail == 0
 
 
 async def test_an_outsider_is_refused_with_the_grant_it_lacks(mesh: LocalMesh) -> None:
@@ -102,9 +105,9 @@ async def test_why_names_the_source_events_on_the_other_node(mesh: LocalMesh) ->
         (event,) = await reading
         tree = await hub.why(event.id)
     assert event.value == 42.0
-    assert tree["node"] == "hub"
-    assert [cause["event"] for cause in tree["causes"]] == [source.id]
-    assert tree["causes"][0]["node"] == "edge"
+    assert tree.node == "hub"
+    assert [cause.event for cause in tree.causes] == [source.id]
+    assert tree.causes[0].node == "edge"
 
 
 async def test_a_route_of_another_owner_cannot_be_shared(mesh: LocalMesh) -> None:
@@ -132,10 +135,10 @@ async def test_a_restarted_producer_is_a_new_incarnation_from_one(mesh: LocalMes
                 await asyncio.sleep(0)
                 edge.graph.publish(TEMPERATURE, 1.0)
                 await reading
-        flow = await hub.query("flow", node="hub")
-    rows = [row for row in flow["routes"] if row["route"] == TEMPERATURE.text]
-    assert len({row["incarnation"] for row in rows}) == 2
-    assert all(row["unexplained"] == 0 for row in rows)
+        flow = await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")
+    rows = [row for row in flow.flow if row.route == TEMPERATURE.text]
+    assert len({row.incarnation for row in rows}) == 2
+    assert all(row.unexplained == 0 for row in rows)
 
 
 async def test_windows_on_a_route_go_on_when_its_producer_restarts(mesh: LocalMesh) -> None:
@@ -170,7 +173,7 @@ def test_the_synchronous_form_needs_no_event_loop(mesh: LocalMesh) -> None:
 async def test_an_unknown_node_is_named(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         with pytest.raises(ConfigError, match="nobody-here"):
-            await hub.query("status", node="nobody-here")
+            await hub.query(REPORT, AskReport(), node="nobody-here")
 
 
 def test_a_node_that_is_not_entered_says_so(mesh: LocalMesh) -> None:

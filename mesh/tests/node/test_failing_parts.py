@@ -15,6 +15,7 @@ from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Node, Work
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from waiting import POLL_S, WAIT_S, until
 from working import LEASE_S, worker
 
@@ -104,7 +105,7 @@ async def throw_into(task: asyncio.Task[Any], bug: Bug) -> bool:
 
 
 async def status_of(node: Node) -> str:
-    return repr(await node.query("status", node=node.name))
+    return repr(await node.query(REPORT, AskReport(), node=node.name))
 
 
 async def until_status_has(node: Node, text: str) -> None:

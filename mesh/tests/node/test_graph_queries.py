@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
-from meshfold.core.query import Answer
-from meshfold.mesh.node.graph_queries import GRAPH_COMMANDS
+from meshfold.core.query import COMMANDS, Answer, EventRow
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.ops.cli.ask_all import ask_status
+from meshfold.mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold.mesh.protocol.report import REPORT, AskReport, Report
 from meshfold.security import Identity
-from msgspec import convert
+from msgspec.structs import replace
+from raw_calls import raw_call
 from waiting import until
 
 WAIT_S = 20.0
@@ -26,21 +27,23 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as hub:
         edge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)
         edge.graph.publish_many(TEMPERATURE, [1.0, 2.0, 3.0])
-        document = await hub.query("replay", node="edge", route=TEMPERATURE.text, limit=2, timeout=WAIT_S)
-        first = convert(document, Answer)
-        assert [row.event["value"] for row in first.rows] == [1.0, 2.0]  # type: ignore[union-attr, index]
-        document = await hub.query(
-            "replay", node="edge", route=TEMPERATURE.text, limit=2, after=first.next, timeout=WAIT_S
+        first: Answer = await hub.query(
+            "replay", node="edge", route=TEMPERATURE.text, limit=2, timeout=WAIT_S
         )
-        assert [row["event"]["value"] for row in document["rows"]] == [3.0]
-        topology = await hub.query("topology", node="edge", timeout=WAIT_S)
-        assert {row["row"] for row in topology["rows"]} >= {"RouteRow", "OperatorRow", "LinkRow"}
+        assert [row.event["value"] for row in first.rows if isinstance(row, EventRow)] == [1.0, 2.0]
+        rest = AskGraph("replay", {"route": TEMPERATURE.text}, limit=2, after=first.next or "")
+        second = await hub.query(GRAPH, rest, node="edge", timeout=WAIT_S)
+        assert [row.event["value"] for row in second.rows if isinstance(row, EventRow)] == [3.0]
+        topology = await hub.query(GRAPH, AskGraph("topology"), node="edge", timeout=WAIT_S)
+        assert {type(row).__name__ for row in topology.rows} >= {"RouteRow", "OperatorRow", "LinkRow"}
         with pytest.raises(WiringError, match="no route"):
-            await hub.query("describe", node="edge", route="no/such/route", timeout=WAIT_S)
+            await hub.query(
+                GRAPH, AskGraph("describe", {"route": "no/such/route"}), node="edge", timeout=WAIT_S
+            )
         with pytest.raises(WiringError, match="unknown field"):
-            await hub.query("topology", node="edge", surprise=1, timeout=WAIT_S)
+            await hub.query(GRAPH, AskGraph("topology", {"surprise": 1}), node="edge", timeout=WAIT_S)
         with pytest.raises(ConfigError):
-            await hub.query("no_such_query", node="edge", timeout=WAIT_S)
+            await hub.query(raw_call("no_such_query"), {}, node="edge", timeout=WAIT_S)
 
 
 @pytest.mark.covers("M111")
@@ -48,18 +51,20 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         event = edge.graph.publish(TEMPERATURE, 1.0)
         stranger = outsider.session.runtime.identity
-        for name in GRAPH_COMMANDS:
-            args = {"event": event.id} if name == "open_payload" else {"route": TEMPERATURE.text}
+        for name in COMMANDS.keys() - {"audit", "catalog", "latest", "trace"}:
+            args: dict[str, str | int | None] = (
+                {"event": event.id} if name == "open_payload" else {"route": TEMPERATURE.text}
+            )
             if name in ("topology", "watermark", "validate"):
                 args = {}
             # Past the broker's fence, which would not even let the question through.
-            handler = edge.session.responder._handler(name)
+            handler = edge.session.responder._served[GRAPH.name].handler
             try:
-                found = await handler(stranger, args)
+                found = await handler(stranger, AskGraph(name, args))
             except MeshfoldError as error:
                 assert isinstance(error, GrantDenied | WiringError), name
             else:
-                assert found["rows"] == [], name
+                assert found.rows == [], name
 
 
 @pytest.mark.covers("M102")
@@ -86,14 +91,17 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
             await go_on.wait()
             return {}
 
-        hub.session.responder.answers("stand", stand)
+        hub.session.responder.serve(raw_call("stand"), stand)
         before = hub.session.runtime.refusals.rejected["limit"]
-        asking = [asyncio.ensure_future(edge.query("stand", node="hub", timeout=WAIT_S)) for _ in range(20)]
+        asking = [
+            asyncio.ensure_future(edge.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S))
+            for _ in range(20)
+        ]
         async with asyncio.timeout(WAIT_S):
             while hub.session.runtime.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
                 await asyncio.sleep(0)
         assert begun == 4
-        assert (await operator.query("status", node="hub", timeout=WAIT_S))["name"] == "hub"
+        assert (await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"
         go_on.set()
         done, waiting = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
         assert done and all(one.exception() is None for one in done)
@@ -101,25 +109,26 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
             one.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
         # Whoever was refused may ask again.
-        assert await edge.query("stand", node="hub", timeout=WAIT_S) == {}
+        assert await edge.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S) == {}
 
 
 async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         answered = asyncio.Event()
-        usual = hub.session.responder._handler("status")
+        usual = hub.session.responder._served[REPORT.name].handler
 
-        async def answer(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-            problems = ["later" if answered.is_set() else "earlier"]
+        async def answer(sender: Identity, asked: AskReport) -> Report:
+            host = "later" if answered.is_set() else "earlier"
             answered.set()
-            return await usual(sender, args) | {"problems": problems}
+            report: Report = await usual(sender, asked)
+            return replace(report, host=host)
 
-        async def fail(sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
+        async def fail(sender: Identity, asked: AskReport) -> Report:
             await answered.wait()
             raise WiringError("down")
 
         await until(lambda: hub.session.runtime.directory.alive(edge.session.runtime.identity.tag))
-        hub.session.responder.answers("status", answer)
-        edge.session.responder.answers("status", fail)
-        found = await ask_status(operator)
-        assert found.answers["hub"]["problems"] == ["later"] and found.silent[0].startswith("edge")
+        hub.session.responder.serve(REPORT, answer)
+        edge.session.responder.serve(REPORT, fail)
+        found = await operator.inspector.reports()
+        assert found.answers["hub"].host == "later" and found.silent[0].startswith("edge")

@@ -171,10 +171,10 @@ def test_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPol
         last = nodes[1].graph.latest(placed.nets[1].route(f"{name}.b.out"))
         assert last is not None
         cause = nodes[1].why(last.id).result()
-        while cause["causes"]:
-            (cause,) = cause["causes"]
-        assert (cause["node"], cause["route"]) == ("edge", placed.nets[0].route(f"{name}.a.in").text)
-        assert nodes[1].audit_flow().result()["unexplained"] == 0
+        while cause.causes:
+            (cause,) = cause.causes
+        assert (cause.node, cause.route) == ("edge", placed.nets[0].route(f"{name}.a.in").text)
+        assert nodes[1].audit_flow().result().unexplained == 0
         with pytest.raises(WiringError, match="not here"):
             placed.nets[1].publish(f"{name}.a.in", 1)
     assert [one.bridges for one in placed.placements] == [[], []]
@@ -421,7 +421,7 @@ def check_series(nodes: Nodes, series: int) -> None:
         try:
             for seed in range(series * SERIES, (series + 1) * SERIES):
                 check_seed(placed, homes, seed)
-            assert nodes[0].audit_flow().result()["unexplained"] == 0, f"series {series}"
+            assert nodes[0].audit_flow().result().unexplained == 0, f"series {series}"
         finally:
             for one in placed.placements:
                 cast("Keeping", one).stops = True

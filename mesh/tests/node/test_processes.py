@@ -25,6 +25,7 @@ from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence import credentials
 from meshfold.mesh.protocol.credentials import KEYS, FetchKeys
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.security import Identity
 
 WAIT_S = 30.0
@@ -57,7 +58,7 @@ def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: L
             lambda: worker.graph.observe(NUMBER, print),
             lambda: worker.share(NUMBER),
             lambda: worker.read(NUMBER),
-            lambda: worker.query("status"),
+            lambda: worker.query_all(REPORT, AskReport()),
             lambda: bridge.ready(),
             lambda: bridge.close(),
         ]
@@ -82,7 +83,7 @@ def test_a_child_that_lives_on_does_not_keep_its_parents_node_from_starting_agai
                 os._exit(0)
         os.close(read)
         with mesh.node("worker") as again:
-            assert again.query("status", node="hub").result(WAIT_S)["name"] == "hub"
+            assert again.query(REPORT, AskReport(), node="hub").result(WAIT_S).name == "hub"
         os.close(write)
         os.waitpid(child, 0)
 

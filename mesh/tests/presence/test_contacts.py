@@ -14,6 +14,7 @@ from meshfold.mesh.live.incoming import QUIET_BEATS
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.contacts import RECIPIENTS_MAX
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from waiting import POLL_S, until
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.int())
@@ -106,10 +107,10 @@ async def test_a_command_follows_a_route_without_being_a_member(mesh: LocalMesh)
 
 async def test_a_member_is_found_by_its_name_though_nobody_here_hears_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel"):
-        assert (await edge.query("status", node="panel"))["name"] == "panel"
-        assert set((await edge.query("status"))["answers"]) == {"hub", "panel"}
+        assert (await edge.query(REPORT, AskReport(), node="panel")).name == "panel"
+        assert set((await edge.query_all(REPORT, AskReport())).answers) == {"hub", "panel"}
         with pytest.raises(ConfigError, match="edge, hub, panel"):
-            await edge.query("status", node="nobody")
+            await edge.query(REPORT, AskReport(), node="nobody")
 
 
 async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -> None:
@@ -133,7 +134,7 @@ async def test_who_reads_no_more_is_not_taken_for_silent(mesh: LocalMesh) -> Non
         await bridge.close()
         await until(lambda: edge.session.runtime.directory.last(theirs) is None)
         assert {member.name for member in edge.members()} == {"hub"}
-        assert (await edge.query("status", node="edge"))["problems"] == []
+        assert (await edge.query(REPORT, AskReport(), node="edge")).problems == []
 
 
 async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_tells_everyone(

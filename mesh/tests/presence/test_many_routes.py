@@ -76,10 +76,8 @@ async def test_no_message_grows_with_the_number_of_routes(
         directory = panel.session.runtime.directory
         await until(lambda: (last := directory.last(edge.graph.producer)) is None or last.closing)
         rows = [row for bridge in panel.session.bridges.readers() for row in bridge.flow("panel")]
-        assert len(rows) == len(readers) and not any(
-            row["unexplained"] or row["unknown_tail"] for row in rows
-        )
-        assert {row["offered"] for row in rows} == {3}
+        assert len(rows) == len(readers) and not any(row.unexplained or row.unknown_tail for row in rows)
+        assert {row.offered for row in rows} == {3}
     assert sizes.keys() >= {"heartbeats", "contacts", "retained", "frames"}
     # A key packet is larger, with or without routes.
     assert {name for name, size in sizes.items() if size >= MESSAGE_BYTES_MAX} <= {

@@ -29,7 +29,7 @@ def declared() -> list[Call[Any, Any]]:
 
 CALLS = declared()
 #: Only the end of a link answers these.
-OF_LINKS = {"link", "site_why"}
+OF_LINKS = {"site_why"}
 
 
 def structs_in(info: object, seen: set[type]) -> Iterator[inspect.StructType]:
@@ -95,16 +95,8 @@ async def test_each_call_is_served_by_the_nodes_that_it_names(mesh: LocalMesh) -
         for node in (hub, edge):
             # These parts are made when they are first used.
             assert node.session.durable and node.session.failover.queues
-        at_voter = {
-            served.call
-            for served in hub.session.responder._served.values()
-            if served.call.request is not dict
-        }
-        at_member = {
-            served.call
-            for served in edge.session.responder._served.values()
-            if served.call.request is not dict
-        }
+        at_voter = {served.call for served in hub.session.responder._served.values()}
+        at_member = {served.call for served in edge.session.responder._served.values()}
     expected = {call for call in CALLS if call.name not in OF_LINKS}
     assert {call.name for call in at_voter ^ expected} == set()
     assert {

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
-from typing import Any
 
 import pytest
 from arriving import LEVEL, arrives
+from mesh_states import NOBODY_ANSWERS
 from meshfold.core import ManualClock
 from meshfold.mesh import Node
 from meshfold.mesh.base.clock_offset import ahead_ms, offset_text
 from meshfold.mesh.base.clocks import LEAD_MS_MAX, HybridClock
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.voter.policy_rules import ENDED_MS
-from meshfold.ops.cli.mesh_checks import MeshState, clock_check
+from meshfold.ops.cli.mesh_checks import clock_check
 from meshfold.security import CLOCK_MS_MAX
+from reporting import told_by
 from sealed_routes import FLOW, READING, signed
 from voting import NAMES, WAIT_S, Voters
 from waiting import until
@@ -59,9 +62,9 @@ async def test_a_clock_that_was_wrong_while_a_node_ran_has_no_effect_once_it_is_
 
             await until(lost)
             # Meanwhile questions are answered all the same.
-            assert (await edge.session.requester.ask(hub.session.runtime.identity, "status", {}, WAIT_S))[
-                "name"
-            ] == "hub"
+            assert (
+                await edge.session.requester.ask(hub.session.runtime.identity, REPORT, AskReport(), WAIT_S)
+            ).name == "hub"
             set_clock(wrong, 0)
             await arrives(edge, hub, 3)
         assert hub.session.runtime.opener.starts.fenced == {}
@@ -168,16 +171,12 @@ async def test_a_node_whose_clock_is_off_is_told_so_with_the_offset_and_that_it_
         async with mesh.node("hub"), mesh.node("edge") as edge:
             told = "the clock of edge is 600 s ahead of the voters'"
             await until(lambda: told in caplog.text)
-            problems = (await edge.session.responder.answer_self("status", {}))["problems"]
+            problems = await told_by(edge)
             assert any(told in problem and "refused" in problem for problem in problems)
             set_clock(edge, 0)
             await until(lambda: "the clock of edge is right again" in caplog.text)
             assert edge.session.clock_check.problem() == ""
     assert caplog.text.count(told) == 1
-
-
-async def problems_at(node: Node) -> list[str]:
-    return list((await node.session.responder.answer_self("status", {}))["problems"])
 
 
 async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
@@ -193,8 +192,8 @@ async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
         ):
             set_clock(edge, off_s)
             await until(lambda: not hub.session.runtime.directory.alive(edge.session.runtime.identity.tag))
-            await until(lambda: any(f"the clock of edge is {told}" in one for one in watch.problems()))  # noqa: B023
-            assert await problems_at(hub) == watch.problems()
+            await until(lambda: any(f"the clock of edge is {told}" in one.text for one in watch.problems()))  # noqa: B023
+            assert await told_by(hub) == [problem.line for problem in watch.problems()]
             set_clock(edge, 0)
             await until(
                 lambda: (
@@ -202,7 +201,7 @@ async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
                     and not watch.problems()
                 )
             )
-            assert await problems_at(hub) == []
+            assert await told_by(hub) == []
 
 
 async def test_the_only_voter_learns_from_its_members_that_its_own_clock_is_wrong(
@@ -213,7 +212,7 @@ async def test_the_only_voter_learns_from_its_members_that_its_own_clock_is_wron
         set_clock(hub, 10 * DAY_S)
         told = "the clock of hub is 864000 s ahead of the other nodes'"
         await until(lambda: told in hub.session.clock_check.problem())
-        assert [one for one in await problems_at(hub) if "silent" in one or "the clock of" in one] == [
+        assert [one for one in await told_by(hub) if "silent" in one or "the clock of" in one] == [
             hub.session.clock_check.problem()
         ]
         # A member is not told to follow a clock that is known to be wrong.
@@ -235,17 +234,16 @@ async def test_the_only_voter_learns_from_its_members_that_its_own_clock_is_wron
 def test_doctor_warns_of_a_clock_and_fails_before_frames_are_refused(
     off_s: int, ok: bool, warn: bool
 ) -> None:
-    answers: dict[str, Any] = {"answers": {}}
-    found = MeshState({}, 0, True, answers, (0, 0), (), None, clock_offsets={"hub": off_s * 1000})
+    found = dataclasses.replace(NOBODY_ANSWERS, clock_offsets={"hub": off_s * 1000})
     row = clock_check(found)
-    assert (row["ok"], row["warn"]) == (ok, warn)
-    assert (offset_text(off_s * 1000) in row["detail"]) == (abs(off_s) > 5)
+    assert (row.ok, row.warn) == (ok, warn)
+    assert (offset_text(off_s * 1000) in row.detail) == (abs(off_s) > 5)
 
 
 def test_doctor_does_not_call_clocks_right_that_nobody_compared() -> None:
-    row = clock_check(MeshState({}, 0, True, {"answers": {}}, (0, 0), (), None))
-    assert not row["ok"]
-    assert "not compared" in row["detail"]
+    row = clock_check(NOBODY_ANSWERS)
+    assert not row.ok
+    assert "not compared" in row.detail
 
 
 def test_an_offset_is_the_smallest_that_the_time_of_asking_allows() -> None:

@@ -14,10 +14,12 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.discovery import CLOCK
 from meshfold.mesh.protocol.records import Query, encode
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.security.allowance import Allowance
 from open_broker import wide_open
+from raw_calls import raw_call
 from waiting import until
 
 #: Deeper than any decoder of Python follows.
@@ -39,7 +41,7 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
             await put(intruder, hub, DEEP, "")
             await until(lambda: hub.session.runtime.refusals.rejected["decode"] == 1)
         assert not caplog.records
-        assert (await intruder.query("status", node="hub"))["name"] == "hub"
+        assert (await intruder.query(REPORT, AskReport(), node="hub")).name == "hub"
 
 
 async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: LocalMesh) -> None:
@@ -78,7 +80,7 @@ async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(me
             assert done.code == 0, done.error
             for question in ("clock", "challenge", "status", "contacts"):
                 with pytest.raises(GrantRevoked, match="was retired"):
-                    await leaver.session.requester.ask(identity, question, {}, WAIT_S)
+                    await leaver.session.requester.ask(identity, raw_call(question), {}, WAIT_S)
             before = hub.session.runtime.refusals.rejected["revoked"]
             await leaver.session.heartbeats.beat()
             async with asyncio.timeout(WAIT_S):
@@ -92,8 +94,9 @@ async def test_no_election_has_the_name_of_the_voters_group(mesh: LocalMesh) -> 
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         with pytest.raises(WiringError, match="not an election"):
             await intruder.election(GROUP).campaign()
-        status = await hub.query("status", node="hub")
-        assert [line["leader"] for line in status["groups"] if line["group"] == GROUP] == ["hub"]
+        status = await hub.query(REPORT, AskReport(), node="hub")
+        assert status.voter is not None
+        assert [row.leader for row in status.voter.groups if row.group == GROUP] == ["hub"]
 
 
 async def test_large_heartbeats_are_read_up_to_an_allowance(mesh: LocalMesh) -> None:

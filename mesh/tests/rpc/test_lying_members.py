@@ -15,10 +15,14 @@ from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment.member_folder import MemberFolder
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.grants import GRANT_LIST, GrantRevocation
+from meshfold.mesh.protocol.node_queries import EXPLAIN, AskExplain
 from meshfold.mesh.protocol.records import Heartbeat
+from meshfold.mesh.protocol.report import REPORT, AskReport, VoterReport
 from meshfold.security import Identity
 from msgspec import structs
+from raw_calls import raw_call
 from waiting import until
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
@@ -47,11 +51,11 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
 
 async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: LocalMesh) -> None:
     asked: list[str] = []
-    leads = {"group": "control", "term": 10**9, "commit": 10**9, "kind": "log", "token": "control:1000000000"}
+    leads = GroupRow("control", "log", "intruder", 10**9, 10**9, "control:1000000000", ("intruder",))
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         liar = Liar(intruder)
-        true = await intruder.session.responder.answer_self("status", {})
-        liar.answers("status", {**true, "groups": [{**leads, "leader": "intruder", "voters": ["intruder"]}]})
+        true = await intruder.session.responder.answer_self(REPORT, AskReport())
+        liar.answers("status", structs.replace(true, voter=VoterReport([leads], has_elections=True)))
         for query in ("grants", "grant_revoke", "grant_issue", "member", "key_rotate", "member_retire"):
             liar.answers(query, {"id": "", "policy_epoch": 99, "grants": []}, asked)
         issued = await command(mesh, "grant", "issue", "hub", SECRET.text, *READING, "--json")
@@ -141,8 +145,8 @@ async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: 
         edge.graph.publish(PRESSURE, 1.0)
         await until(lambda: panel.graph.latest(PRESSURE))
         flow = await hub.audit_flow()
-        assert [row["producer"] for row in flow["routes"]] == [edge.id]
-        assert flow["unexplained"] == 0 and not flow["routes"][0]["dropped"]
+        assert [row.producer for row in flow.routes] == [edge.id]
+        assert flow.unexplained == 0 and not flow.routes[0].dropped
         heard = hub.session.runtime.directory.last(intruder.session.runtime.identity.tag)
         assert heard is not None and not heard.routes
 
@@ -168,8 +172,10 @@ async def test_grants_are_listed_to_their_holder_and_to_administrators(mesh: Loc
         everyone = {row.subject for row in (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants}
         assert everyone >= {"edge", "hub", "operator"}
         with pytest.raises(GrantDenied, match="see what hub may do"):
-            await edge.query("explain", node="hub", who="hub", route=SECRET.text, action="OWN")
-        assert (await edge.query("explain", node="hub", route=PRESSURE.text, action="OWN"))["node"] == "edge"
+            await edge.query(EXPLAIN, AskExplain(who="hub", route=SECRET.text, action="OWN"), node="hub")
+        assert (
+            await edge.query(EXPLAIN, AskExplain(route=PRESSURE.text, action="OWN"), node="hub")
+        ).node == "edge"
         assert hub.session.runtime.book.grants_of(edge.session.runtime.identity.tag)
 
 
@@ -218,6 +224,8 @@ async def test_a_question_with_fields_of_wrong_kinds_is_refused_and_counted(
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         for query, args in wrong.items():
             with pytest.raises(MeshfoldError):
-                await operator.session.requester.ask(hub.session.runtime.identity, query, args, WAIT_S)
+                await operator.session.requester.ask(
+                    hub.session.runtime.identity, raw_call(query), args, WAIT_S
+                )
         assert hub.session.runtime.refusals.rejected["format"] >= 4
         assert not [record for record in caplog.records if record.levelname != "DEBUG"]

@@ -30,6 +30,7 @@ from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.mesh.protocol.records import Write
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.rpc.write_client import OWNER_SHARE
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.ops.cli import app as cli
@@ -64,9 +65,9 @@ async def test_what_a_device_says_comes_back_and_the_owner_alone_publishes(mesh:
         effective = edge.graph.latest(LAMP.effective)
         assert effective is not None and effective.value == 0.8
         tree = await panel.why(effective.id)
-        while tree["causes"]:
-            (tree,) = tree["causes"]
-        assert (tree["event"], tree["node"]) == (cause.id, "panel")
+        while tree.causes:
+            (tree,) = tree.causes
+        assert (tree.event, tree.node) == (cause.id, "panel")
 
 
 async def test_an_acknowledgement_and_a_refusal_are_told_apart(mesh: LocalMesh) -> None:
@@ -305,7 +306,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         mesh.node("operator") as operator,
         contextlib.AsyncExitStack() as stack,
     ):
-        await hub.query("status")
+        await hub.query_all(REPORT, AskReport())
         owners = []
         for name in ("left", "right"):
             async with mesh.node(name):

@@ -8,14 +8,18 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from linking import RULES, arrivals, end, folder_of, pair, site
 from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, sites
+from meshfold.mesh.protocol.call import Call
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.protocol.lineage import unknown_event
+from meshfold.mesh.protocol.lineage import SITE_WHY, WHY, AskWhy, unknown_event
 from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
+from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.protocol.store import DURABLE_CHECK, Check
 from meshfold.mesh.sites import link as link_module
@@ -34,15 +38,15 @@ MIRROR = mirror_of(COUNTS.addr, "oslo")
 async def learned(spy: Node, event: str) -> set[str]:
     """Return the queries with which a node learns anything about an event from the node `edge`."""
     found = set[str]()
-    queries: list[tuple[str, dict[str, Any], str]] = [
-        ("latest", {"route": COUNTS.text}, event),
-        ("replay", {"route": COUNTS.text}, event),
-        ("flow", {"values": True}, str(SECRET)),
-        ("why", {"event": event}, "edge@oslo"),
+    queries: list[tuple[str, Call[Any, Any], object, str]] = [
+        ("latest", LATEST, AskLatest(COUNTS.text), event),
+        ("replay", GRAPH, AskGraph("replay", {"route": COUNTS.text}), event),
+        ("flow", ROWS, AskRows(("flow",), values=True), str(SECRET)),
+        ("why", WHY, AskWhy(event), "edge@oslo"),
     ]
-    for command, args, sign in queries:
+    for command, call, request, sign in queries:
         with contextlib.suppress(GrantDenied, WiringError):
-            if sign in str(await spy.query(command, node="edge", timeout=WAIT_S, **args)):
+            if sign in str(await spy.query(call, request, node="edge", timeout=WAIT_S)):
                 found.add(command)
     retained = await spy.query(
         RETAINED, RetainedQuery([WantedRoute(COUNTS.address, "d")]), node="edge", timeout=WAIT_S
@@ -99,9 +103,9 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
             lambda: not runtime.book.decide(runtime.identity.tag, Action.OWN, MIRROR.addr).allowed
         )
         await store(edge, shared, [3])
-        await eventually(lambda: sites.status(folder_of(bergen, oslo))["routes"][0]["refused"])
-        (row,) = sites.status(folder_of(bergen, oslo))["routes"]
-        assert (row["delivered"], row["backlog"]) == (2, 1)
+        await eventually(lambda: sites.status(folder_of(bergen, oslo)).routes[0].refused)
+        (row,) = sites.status(folder_of(bergen, oslo)).routes
+        assert (row.delivered, row.backlog) == (2, 1)
 
 
 async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_third(
@@ -129,7 +133,7 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
         await asyncio.gather(
             *(made["oslo"].ask(command, one) for command in ("why", "trace", "event") for one in subjects)
         )
-        tree = unknown_event(event.id, "edge@bodo", COUNTS.text)
+        tree = msgspec.to_builtins(unknown_event(event.id, "edge@bodo", COUNTS.text))
         for wrong in (
             b"[" * 100_000,
             b"\xff",
@@ -137,12 +141,12 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
         ):
             lies.append(wrong)
             with contextlib.suppress(MeshfoldError):
-                assert not (await edge.query("site_why", node="link-bergen", event=event.id))["route"]
+                assert not (await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen")).route
         lies.append(json.dumps(tree).encode())
-        found: dict[str, Any] = {}
-        while not found.get("route"):
-            found = await edge.query("site_why", node="link-bergen", event=event.id, timeout=WAIT_S)
-        assert found["node"] == "edge@bodo@bergen"
+        found = unknown_event(event.id)
+        while not found.route:
+            found = await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-bergen", timeout=WAIT_S)
+        assert found.node == "edge@bodo@bergen"
         await store(edge, shared, [2])
         await shared.reached("replicated", WAIT_S)
 

@@ -113,7 +113,7 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
                 await store(edge, shared, [1])
                 await shared.reached("replicated", WAIT_S)
             await store(edge, shared, [2, 3])
-            await eventually(lambda: sites.status(folder)["routes"][0]["backlog"] == 2)
+            await eventually(lambda: sites.status(folder).routes[0].backlog == 2)
         with open_journal(folder.journal) as journal:
             journal.prune(journal.outgoing[COUNTS.address], 2**60, RULES.keep_bytes)
             journal.commit()
@@ -134,7 +134,7 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
     async def reports(login: Login | None, problem: str) -> None:
         async with end(oslo, bergen, login=login):
             await eventually(
-                lambda: problem in sites.status(folder_of(oslo, bergen))["problems"].get("relay", "")
+                lambda: problem in sites.status(folder_of(oslo, bergen)).problems.get("relay", "")
             )
 
     try:
@@ -144,7 +144,7 @@ async def test_an_end_says_what_its_login_at_the_relay_lacks(
             await reports(relay.login("end", Permissions(pub=right, sub=wrong)), SUBJECTS_DENIED)
             login = relay.login("end", Permissions(pub=right, sub=right))
             async with end(oslo, bergen, login=login), end(bergen, oslo, login=login):
-                await eventually(lambda: sites.status(folder_of(oslo, bergen))["state"] == "current")
+                await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "current")
     finally:
         relay.stop()
 
@@ -364,7 +364,7 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
             for field in ("id", "value", "time", "key"):
                 assert [getattr(one, field) for one in arrived] == [getattr(one, field) for one in published]
         assert all(reader.session.runtime.refusals.rejected for reader in readers)
-        assert sites.status(folder_of(*meshes))["rejected"]
+        assert sites.status(folder_of(*meshes)).rejected
         files = [path.read_bytes() for mesh in meshes for path in mesh.state_dir.glob("server/**/*.blk")]
         known = b"".join((*files, *(one.data for some in seen for one in some)))
         keys = [edge.session.runtime.keyring.key_for(one, BLOBS.addr)[0] for edge in edges for one in "md"]

@@ -41,7 +41,10 @@ from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.node_queries import AUDIT, GRAPH, AskAudit, AskGraph
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.site_names import mirror_of
+from meshfold.mesh.protocol.traces import AskTrace, Span
 from meshfold.mesh.protocol.vouchers import OpenVoucher, Vouch
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.collector import Collector
@@ -54,7 +57,7 @@ from meshfold.mesh.store import Retention
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.writer import CONFIRM_S
 from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.ops.cli.trace import find_spans
+from meshfold.ops.lookup.traces import find_spans
 from meshfold.security.recipient import Recipient
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, restart_server, store, values
 from waiting import WAIT_S
@@ -85,16 +88,16 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
                 got = await arrivals(bergen, 100, name="billing")
                 assert values(await arrivals(oslo, 1, site="bergen")) == [-1]
             edge.graph.publish(COUNTS, 100, parents=[sent[0]])
-            await eventually(lambda: sites.status(folder)["routes"][0]["backlog"] == 1)
+            await eventually(lambda: sites.status(folder).routes[0].backlog == 1)
             with pytest.raises(TransportTimeout):
                 await shared.reached("replicated", 0.2)
-            (missing,) = sites.verify(folder)["routes"][0]["events"]
-            assert (missing["producer"], missing["first"], missing["last"]) == (edge.id, 101, 101)
+            (missing,) = sites.verify(folder).routes[0].events
+            assert (missing.producer, missing.first, missing.last) == (edge.id, 101, 101)
             async with end(bergen, oslo):
                 got += await arrivals(
                     bergen, 1, name="billing", site=f"oslo@{folder.read().ours.fingerprint}"
                 )
-                await eventually(lambda: sites.verify(folder)["equal"])
+                await eventually(lambda: sites.verify(folder).equal)
         for field in ("id", "value", "time", "key", "parents"):
             assert [getattr(one, field) for one in got] == [getattr(one, field) for one in sent]
         # A node that shares the same route does not pass the other site's events on as its own.
@@ -103,7 +106,7 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         await eventually(lambda: len(foreign) == 101)
         await store(theirs, theirs.share(COUNTS, contract="at_least_once"), [-2])
         assert values(await read_all(bergen)) == [-1, -2]
-        assert {row["route"] for row in sites.status(folder)["routes"]} == {COUNTS.text}
+        assert {row.route for row in sites.status(folder).routes} == {COUNTS.text}
         with pytest.raises(WiringError, match="has events of the mesh"):
             await arrivals(bergen, 1, site="oslo@" + "0" * 32)
         async with bergen.node("outsider") as outsider:
@@ -150,7 +153,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         await close(collector)
 
     def sent(field: str) -> dict[str, int]:
-        return {row["route"]: row[field] for row in sites.status(folder_of(oslo, bergen))["routes"]}
+        return {row.route: getattr(row, field) for row in sites.status(folder_of(oslo, bergen)).routes}
 
     async def has_only_snapshots() -> bool:
         async with edge.session.durable.log.follow([state]) as follower:
@@ -190,7 +193,7 @@ async def test_a_wiped_stream_and_lost_journals_are_repaired_without_duplicates(
         async with end(oslo, bergen), end(bergen, oslo):
             await arrivals(bergen, 10)
             restart_server(bergen)
-            await eventually(lambda: sites.status(folder_of(bergen, oslo))["refills"])
+            await eventually(lambda: sites.status(folder_of(bergen, oslo)).refills)
             assert values(await arrivals(bergen, 10)) == list(range(10))
         for number, folder in enumerate((folder_of(oslo, bergen), folder_of(bergen, oslo)), 10):
             folder.journal.unlink()
@@ -209,9 +212,7 @@ async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Pa
     ):
         await meet(oslo, bergen)
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
-        await eventually(
-            lambda: any(row["backlog"] for row in sites.status(folder_of(oslo, bergen))["routes"])
-        )
+        await eventually(lambda: any(row.backlog for row in sites.status(folder_of(oslo, bergen)).routes))
         runtime = link.session.runtime
         (held,) = (one for one in runtime.grants.values() if one.capabilities[0].pattern == COUNTS.address)
         async with oslo.node("operator") as operator:
@@ -223,8 +224,8 @@ async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Pa
         await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"allowed"])
         async with end(bergen, oslo):
             await arrivals(bergen, 1, BLOBS)
-            await eventually(lambda: sites.status(folder_of(oslo, bergen))["state"] == "blocked")
-        assert [row["route"] for row in sites.status(folder_of(bergen, oslo))["routes"]] == [BLOBS.text]
+            await eventually(lambda: sites.status(folder_of(oslo, bergen)).state == "blocked")
+        assert [row.route for row in sites.status(folder_of(bergen, oslo)).routes] == [BLOBS.text]
 
 
 @pytest.mark.slow
@@ -251,7 +252,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
         async with meshes[0].node("edge") as edge:
             await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"last"])
         await arrivals(meshes[1], 1, BLOBS)
-        assert {row["route"] for one in ends for row in sites.status(folder_of(*one))["routes"]} == {
+        assert {row.route for one in ends for row in sites.status(folder_of(*one)).routes} == {
             COUNTS.text,
             BLOBS.text,
         }
@@ -266,7 +267,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
         async with end(oslo, bergen):
             await meet(oslo, bergen)
             await store(edge, edge.share(COUNTS, contract="at_least_once"), [7])
-            await eventually(lambda: any(row["backlog"] for row in sites.status(folder)["routes"]))
+            await eventually(lambda: any(row.backlog for row in sites.status(folder).routes))
         with open_journal(folder.journal) as journal:
             real = journal.parcel(journal.outgoing[COUNTS.address], 1)
 
@@ -288,8 +289,8 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
             assert values(await arrivals(bergen, 1)) == [7]
     with contextlib.closing(sqlite3.connect(folder.journal)) as db, db:
         db.execute("UPDATE parcels SET parcel = ?", (encode(forged[-1]),))
-    (row,) = sites.verify(folder)["routes"]
-    assert (row["result"], row["events"][0]["why"]) == ("differs", "damaged")
+    (row,) = sites.verify(folder).routes
+    assert (row.result, row.events[0].why) == ("differs", "damaged")
 
 
 @pytest.mark.slow
@@ -310,11 +311,11 @@ async def test_the_commands_print_json_and_a_killed_end_resumes(tmp_path: Path, 
                 await shared.reached("replicated", WAIT_S)
                 running.kill()
                 await running.communicate()
-                assert sites.status(folder_of(bergen, oslo))["state"] == "stopped"
+                assert sites.status(folder_of(bergen, oslo)).state == "stopped"
                 await store(edge, shared, [2])
                 running = await command(bergen, "run", "oslo")
                 assert values(await arrivals(bergen, 2)) == [1, 2]
-                assert sites.status(folder_of(bergen, oslo))["state"] != "stopped"
+                assert sites.status(folder_of(bergen, oslo)).state != "stopped"
             finally:
                 running.terminate()
             for process in (running, await command(bergen, "ls")):
@@ -359,7 +360,7 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
         await meet(oslo, bergen)
 
         def backlog() -> int:
-            return sum(row["backlog"] for row in sites.status(folder)["routes"])
+            return sum(row.backlog for row in sites.status(folder).routes)
 
         async with oslo.node("edge") as edge:
             await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
@@ -391,7 +392,9 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         on_disk = b"".join(path.read_bytes() for path in oslo.state_dir.parent.glob("*/links/*/*"))
         assert not any(edge.session.runtime.keyring.key_for(one, COUNTS.addr)[0] in on_disk for one in "md")
         with pytest.raises(WiringError, match="no route"):
-            await sending.query("replay", node="edge", route=COUNTS.text, timeout=WAIT_S)
+            await sending.query(
+                GRAPH, AskGraph("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
+            )
 
         settings = folder_of(oslo, bergen).read()
         vouchers = Vouchers(sending.session.voter_client)
@@ -422,8 +425,8 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             outsider.read(COUNTS, site="oslo")
             await eventually(lambda: len(events) >= 2)
             assert [(one.key, one.payload) for one in events] == [("a", None)] * 2
-            rows = (await outsider.query("link", node="link-oslo", timeout=WAIT_S))["routes"]
-            assert sorted(row["metadata"] for row in rows) == [False, True]
+            link = (await outsider.query(REPORT, AskReport(), node="link-oslo", timeout=WAIT_S)).link
+            assert link is not None and sorted(row.metadata for row in link.routes) == [False, True]
             for node in (outsider, receiving):
                 with pytest.raises(GrantDenied):
                     await Vouchers(node.session.voter_client).open(OpenVoucher(mirror.address, voucher, True))
@@ -452,8 +455,8 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
             await store(edge, shared, [number])
 
         def arrived() -> list[int]:
-            rows = (row for one in folders for row in sites.status(one)["routes"])
-            return [row["delivered"] for row in rows if row["direction"] == "in"]
+            rows = (row for one in folders for row in sites.status(one).routes)
+            return [row.delivered for row in rows if row.direction == "in"]
 
         # Once into the ring, and once in each direction of its links.
         await eventually(lambda: arrived() == [3] * 7)
@@ -463,7 +466,7 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
         with pytest.raises(GrantDenied, match="end of a link"):
             await last.read(COUNTS, site="oslo").ready(WAIT_S)
         async with ring[1].node("office") as office, asyncio.timeout(WAIT_S):
-            while (await office.why(events[-1].id))["node"] != "edge@oslo":
+            while (await office.why(events[-1].id)).node != "edge@oslo":
                 pass
         assert arrived() == [3] * 7
 
@@ -489,18 +492,18 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         office.read(COUNTS, site="oslo")
         await eventually(lambda: events)
         effect = office.graph.publish(alarm, 3, parents=events)
-        while not (sent := (await office.why(effect.id))["causes"][0])["causes"][0]["known"]:
+        while not (sent := (await office.why(effect.id)).causes[0]).causes[0].known:
             pass
-        (cause,) = sent["causes"]
-        assert (cause["event"], cause["node"], sent["node"]) == (unsent.id, "edge@oslo", "edge@oslo")
-        assert {one["event"]: one["route"] for one in cause["causes"]} == {
+        (cause,) = sent.causes
+        assert (cause.event, cause.node, sent.node) == (unsent.id, "edge@oslo", "edge@oslo")
+        assert {one.event: one.route for one in cause.causes} == {
             secret.id: None,
             order.id: order.route.text,
         }
         async with bergen.node("operator") as operator:
-            spans: list[dict[str, Any]] = []
-            while {span["service"] for span in spans} != {"edge@oslo", "office"}:
-                spans = (await find_spans(operator, {"event": effect.id}))["spans"]
+            spans: list[Span] = []
+            while {span.service for span in spans} != {"edge@oslo", "office"}:
+                spans = (await find_spans(operator, AskTrace(event=effect.id))).spans
         assert "private" not in str(spans)
 
 
@@ -543,7 +546,7 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                     assert Taint.COHERENCE_CONFLICT not in alone.taints
                     assert (Taint.COHERENCE_CONFLICT in merged.taints) == (name not in ("union", "counter"))
                 assert f"{written[0].id} lost to {written[1].id}" in str(
-                    await second.query("audit", node="edge")
+                    await second.query(AUDIT, AskAudit(), node="edge")
                 )
                 first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])
                 await eventually(lambda: got[first, "last"][-1].value == got[second, "last"][-1].value == 5)

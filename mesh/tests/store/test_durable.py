@@ -14,6 +14,8 @@ from meshfold.core.errors import Fenced, SchemaMismatch, StoreUnavailable, Trans
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment.link_grants import link_capabilities
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
 from meshfold.mesh.store import Origin, Position, Retention, Sections
 from meshfold.security import Capability
@@ -48,10 +50,8 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
                 edge.graph.publish(COUNTS, 5000 + number // 50)
         await shared.reached("stored", WAIT_S)
         await eventually(lambda: values(live[-1:]) == [5099])
-        flow = await reader.query("flow", node="reader")
-        assert [(row["offered"], row["delivered"], row["unexplained"]) for row in flow["routes"]] == [
-            (5100, 5100, 0)
-        ]
+        flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")
+        assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
 
 
 async def test_since_names_the_first_event(mesh: LocalMesh) -> None:

@@ -24,8 +24,11 @@ from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import NOTHING
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
 from meshfold.mesh.store import Retention, entry_reader, outgoing, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
@@ -192,7 +195,7 @@ async def test_effectively_once_gives_the_same_results_after_kills_and_a_full_di
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
             async with asyncio.timeout(WAIT_S):
                 while "durable routes wait" not in str(
-                    await hub.query("status", node="adder", timeout=WAIT_S)
+                    await hub.query(REPORT, AskReport(), node="adder", timeout=WAIT_S)
                 ):
                     await store(edge, shared, [1])
             return before
@@ -725,8 +728,8 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
         await eventually(lambda: seen and hub.session.runtime.directory.silent(seen[0].producer))
         for clean in (True, False):
             hub.session.bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
-            (row,) = (await hub.query("flow", node="hub"))["routes"]
-            assert bool(row["unknown_tail"]) != clean
+            (row,) = (await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")).flow
+            assert bool(row.unknown_tail) != clean
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from plain_server import PlainServer
 from waiting import until
 
@@ -138,8 +139,8 @@ async def test_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, 
             tail = store.rng.choice(("", ".x", f".{os.urandom(4).hex()}", f".{number}.0"))
             await store.thief.publish(inbox + tail or inbox, os.urandom(number), reply=reply)
         await store.thief.flush()
-        answer = await store.edge.query("status", node="hub")
-        assert answer["name"] == "hub"
+        answer = await store.edge.query(REPORT, AskReport(), node="hub")
+        assert answer.name == "hub"
         await store.unharmed(delivered)
 
 
@@ -232,7 +233,7 @@ async def test_headers_that_command_the_store_touch_no_route(mesh: LocalMesh, tm
         assert await store.stored() < 2 * VARIANTS, "the store was not commanded at all: this proves nothing"
         await store.unharmed(delivered)
         flow = await store.hub.audit_flow()
-        assert flow["unexplained"] == 0
+        assert flow.unexplained == 0
 
 
 @pytest.mark.covers("HG23")

@@ -13,6 +13,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.store import Origin, Retention
 from meshfold.ops.cli import routes
+from meshfold.ops.lookup.routes import describe_route
 from storing import COUNTS, collect, eventually, read_all, store, values
 from waiting import WAIT_S
 from working import LEASE_S, worker
@@ -82,9 +83,9 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
         stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
             await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
-            monkeypatch.setattr(routes, "SEARCH_BYTES_MAX", -1)
-            (event,) = await routes._latest_events(operator, await routes._find(operator, COUNTS.text))
-            assert event["value"] == 7 and event["time"] < stopped_ns
+            monkeypatch.setattr("meshfold.ops.lookup.routes.SEARCH_BYTES_MAX", -1)
+            event = await routes._latest_event(operator, (await describe_route(operator, COUNTS.text))[0])
+            assert event is not None and event.value == 7 and event.time < stopped_ns
 
 
 @pytest.mark.slow
@@ -100,7 +101,7 @@ async def test_commands_show_an_output_without_readers_and_a_reader_without_even
         assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
         await reader.close()
         hub.graph.publish(LOAD, 99)
-        await eventually(lambda: any(row["entries"] for row in a.session.durable.figures()))
+        await eventually(lambda: any(row.entries for row in a.session.durable.outbox_rows()))
         assert await rows("top") == [(None, 1)]
         assert (
             await command(mesh, "route", "watch", ALARM.text, "--count", "1")

@@ -1,49 +1,92 @@
-"""The figures of a node that is well."""
+"""The report of a node that is well, and rows for other reports."""
 
 from __future__ import annotations
 
 from typing import Any
 
-BRIDGE: dict[str, Any] = {
-    "route": "edge/thermal/raw",
-    "dir": "in",
-    "state": "ready",
-    "events": 7,
-    "frames": 2,
-    "pending": 0,
-    "dropped": {"link_loss": 3},
-    "stalled_s": 0.0,
-    "keys_evicted": 0,
-    "rate_hz": 1.0,
-    "latency": {"bounds_s": [0.1, 1.0], "counts": [4, 2, 1], "sum_s": 2.5},
-}
-WELL: dict[str, Any] = {
-    "node": "hub",
-    "mesh": "local",
-    "id": "ab",
-    "incarnation": "cd",
-    "started_ms": 1000,
-    "connected": True,
-    "grants": 2,
-    "grants_expire_ms": 5000,
-    "expires_ms": {"identity": 9000},
-    "echo_age_s": 0.4,
-    "members": [{"name": "edge", "alive": True, "age_s": 0.2}],
-    "bridges": [BRIDGE],
-    "queues": [
-        {
-            "route": "edge/thermal/raw",
-            "kind": "stream",
-            "edges": 2,
-            "depth": 5,
-            "dropped": {"overflow_oldest": 9},
-        }
-    ],
-    "rejected": {"sig": 4},
-    "denials": 1,
-    "failures": 0,
-    "transport": {"published": 3},
-    "spans": {"recorded": 6, "exported": 5, "failed": 1, "dropped": 0},
-    "traces": {"edge/thermal/raw": "ef" * 16},
-    "groups": [{"group": "control", "leader": "hub", "term": 3}],
-}
+from meshfold.mesh.protocol.elections import GroupRow
+from meshfold.mesh.protocol.report import Disk, MemberRow, Report, VoterReport
+from meshfold.mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
+from msgspec.structs import replace
+
+BRIDGE = BridgeRow(
+    route="edge/thermal/raw",
+    direction="in",
+    state="ready",
+    events=7,
+    frames=2,
+    pending=0,
+    dropped={"link_loss": 3},
+    keys_evicted=0,
+    latency=Latencies([0.1, 1.0], [4, 2, 1], 2.5),
+    trace="ef" * 16,
+)
+QUEUE = QueueRow(
+    route="edge/thermal/raw",
+    reader="hub",
+    kind="stream",
+    edges=2,
+    offered=20,
+    delivered=6,
+    dropped={"overflow_oldest": 9},
+    depth=5,
+    waiting=5,
+)
+FLOW = FlowRow(
+    route="edge/host/cpu",
+    reader="hub",
+    producer="ed",
+    producer_name="edge",
+    incarnation="11",
+    ended=False,
+    published=10,
+    offered=10,
+    delivered=7,
+    replayed=0,
+    dropped={"link_loss": 1},
+    refetched=0,
+    pending=2,
+    unexplained=0,
+    unknown_tail=0,
+    rate_hz=4.0,
+    latency_ms={"p50": 1.0, "p99": 2.0},
+    behind_s=0.0,
+    behind_unknown=False,
+)
+CONTROL = GroupRow("control", "log", "hub", 3, 9, "control:3", ("hub",))
+WELL = Report(
+    name="hub",
+    id="ab",
+    incarnation="cd",
+    mesh="local",
+    site="local",
+    host="box",
+    pid=4242,
+    started_ms=1000,
+    now_ms=2000,
+    server="nats-1",
+    connected=True,
+    echo_age_s=0.4,
+    delay_ms=0,
+    disk=Disk(2**33, 2**34),
+    grants=2,
+    grants_expire_ms=5000,
+    expires_ms={"identity": 9000},
+    denials=1,
+    rejected={"sig": 4},
+    transport={"published": 3},
+    spans={"recorded": 6, "exported": 6, "failed": 0, "dropped": 0},
+    members=[MemberRow("edge", True, 0.2)],
+    voter=VoterReport([CONTROL], has_elections=True),
+    rows=Rows(bridges=[BRIDGE], queues=[QUEUE]),
+)
+
+
+def well(name: str = "hub", **changes: Any) -> Report:
+    """The report of the voter `hub`, or of a node that is no voter."""
+    return replace(replace(WELL, name=name, voter=WELL.voter if name == "hub" else None), **changes)
+
+
+def with_bridges(*bridges: BridgeRow, **changes: Any) -> Report:
+    """The report of `hub`, with other bridges and no queues."""
+    return well(rows=Rows(bridges=list(bridges)), **changes)

@@ -22,6 +22,8 @@ from meshfold.core.errors import (
 from meshfold.mesh import Node, sites
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.sites import LinkFolder, Rules
 from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.journal import Journal
@@ -213,7 +215,9 @@ async def arrivals(mesh: LocalMesh, count: int, r: Route[Any] = COUNTS, **option
         events = collect(reader, r)
         bridge = await reader.read(r, **{"site": "oslo", **options}).ready(WAIT_S)
         await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
-        assert not any(row["unexplained"] for row in (await reader.query("flow", node="reader"))["routes"])
+        assert not any(
+            row.unexplained for row in (await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")).flow
+        )
     return events
 
 

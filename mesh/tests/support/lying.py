@@ -13,6 +13,7 @@ from meshfold.core import Route
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
+from raw_calls import raw_call
 
 __all__ = ("WAIT_S", "Done", "Liar", "checkpoint", "command")
 
@@ -65,15 +66,15 @@ class Liar:
         self._session.heartbeats._streams.clear()
         await self._session.heartbeats.beat()
 
-    def answers(self, query: str, document: dict[str, Any], asked: list[str] | None = None) -> None:
+    def answers(self, query: str, document: object, asked: list[str] | None = None) -> None:
         """Answer a question with this document, and note in `asked` that it came."""
 
-        async def answer(sender: object, args: dict[str, Any]) -> dict[str, Any]:
+        async def answer(sender: object, request: object) -> Any:
             if asked is not None:
                 asked.append(query)
             return document
 
-        self._session.responder.answers(query, answer)
+        self._session.responder.serve(raw_call(query, about_routes=True), answer)
 
 
 def checkpoint(r: Route[Any], **fields: Any) -> Checkpoint:

@@ -16,28 +16,42 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from healthy_node import BRIDGE, WELL
+from healthy_node import BRIDGE, WELL, well, with_bridges
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.findings import bridge_problem
+from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import CONNECTIONS_MAX, HealthServer, Page
 from meshfold.mesh.telemetry.metrics import SERIES_MAX, render
-from meshfold.mesh.telemetry.readiness import readiness_checks, report
+from meshfold.mesh.telemetry.readiness import page_of, readiness_checks
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 WAIT_S = 60.0
 RAW = route("edge", "thermal", "raw", schema=Schema.float("Celsius"))
 
 
-def verdict(**changes: Any) -> tuple[bool, str]:
-    return report("readyz", readiness_checks({**WELL, **changes}), verbose=True)
+def verdict(report: Report = WELL) -> tuple[bool, str]:
+    return page_of("readyz", readiness_checks(report), verbose=True)
+
+
+def with_bridge(**changes: Any) -> Report:
+    """The report of a node with one bridge, and the problem that the node finds with it."""
+    row = replace(BRIDGE, **changes)
+    problem = bridge_problem("hub", f"bridge {row.direction} {row.route}", row.state, row.stalled_s)
+    return with_bridges(row, problems=[] if problem is None else [problem])
 
 
 def test_a_voter_is_ready_only_while_it_takes_part_in_the_control_log() -> None:
-    assert verdict(voter={"trouble": None})[0]
-    ok, text = verdict(voter={"trouble": "no leader of the voters is known"})
-    assert not ok and "[-] control log: no leader of the voters is known" in text
+    assert "[+] control log: takes part" in verdict()[1]
+    trouble = Problem(
+        Kind.CONTROL_LOG, "hub", "", "voter hub takes no part: no leader of the voters is known"
+    )
+    ok, text = verdict(well(problems=[trouble]))
+    assert not ok and f"[-] control log: {trouble.text}" in text and "[+] control log" not in text
 
 
 def test_a_node_that_moves_events_is_ready_and_says_why() -> None:
@@ -48,31 +62,40 @@ def test_a_node_that_moves_events_is_ready_and_says_why() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "names"),
+    ("report", "names"),
     [
-        ({"connected": False}, "broker"),
-        ({"echo_age_s": None}, "progress"),
-        ({"echo_age_s": 9.0}, "progress"),
-        ({"grants": 0}, "grants"),
-        ({"bridges": [{**BRIDGE, "state": "failed"}]}, "bridge in edge/thermal/raw"),
-        ({"bridges": [{**BRIDGE, "dir": "out", "stalled_s": 9.0}]}, "bridge out edge/thermal/raw"),
-        ({"echo_age_s": 9.0}, "bridge in edge/thermal/raw"),
+        (well(connected=False), "broker"),
+        (well(echo_age_s=None), "progress"),
+        (well(echo_age_s=9.0), "progress"),
+        (well(grants=0), "grants"),
+        (with_bridge(state="failed"), "bridge in edge/thermal/raw"),
+        (with_bridge(direction="out", stalled_s=9.0), "bridge out edge/thermal/raw"),
+        (well(echo_age_s=9.0), "bridge in edge/thermal/raw"),
     ],
 )
-def test_what_keeps_a_node_from_moving_events_makes_it_unready(changes: dict[str, Any], names: str) -> None:
-    ok, text = verdict(**changes)
+def test_what_keeps_a_node_from_moving_events_makes_it_unready(report: Report, names: str) -> None:
+    ok, text = verdict(report)
     assert not ok
-    assert f"[-] {names}" in text
+    assert f"[-] {names}" in text and f"[+] {names}" not in text
+
+
+def test_other_problems_are_listed_and_leave_a_node_ready() -> None:
+    report = well(delay_ms=900, problems=[Problem(Kind.APP, "hub", "db", "hub: the database\nis down")])
+    assert page_of("readyz", readiness_checks(report), verbose=False) == (
+        True,
+        "[!] problem: hub: the database is down\nreadyz: ok\n",
+    )
+    assert "[!] warning: the event loop of hub was 900 ms late" in verdict(report)[1]
 
 
 def test_a_bridge_without_a_producer_could_move_events() -> None:
-    ok, text = verdict(bridges=[{**BRIDGE, "state": "starting"}])
+    ok, text = verdict(with_bridge(state="starting"))
     assert ok
     assert "waits for a producer" in text
 
 
 def test_a_closed_bridge_is_nobodys_concern() -> None:
-    assert verdict(bridges=[{**BRIDGE, "state": "closed"}])[0]
+    assert verdict(with_bridge(state="closed", stalled_s=9.0))[0]
 
 
 def samples(text: bytes) -> dict[tuple[str, frozenset[str]], float]:
@@ -85,7 +108,9 @@ def samples(text: bytes) -> dict[tuple[str, frozenset[str]], float]:
 
 
 def test_metrics_have_every_figure_under_its_labels() -> None:
-    found = samples(render([WELL]))
+    found = samples(render([well(spans={"failed": 1})]))
+    assert found["meshfold_problems", frozenset({"hub", "warning", "spans"})] == 1
+    assert found["meshfold_problems", frozenset({"hub", "error", "node"})] == 0
     assert found["meshfold_route_messages_total", frozenset({"hub", "edge/thermal/raw", "in"})] == 7
     assert (
         found["meshfold_route_dropped_total", frozenset({"hub", "edge/thermal/raw", "in", "link_loss"})] == 3
@@ -110,7 +135,7 @@ def test_metrics_have_every_figure_under_its_labels() -> None:
 
 
 def test_counters_of_losses_start_at_zero() -> None:
-    found = samples(render([{**WELL, "bridges": [{**BRIDGE, "dropped": {}}], "rejected": {}}]))
+    found = samples(render([with_bridges(replace(BRIDGE, dropped={}), rejected={})]))
     assert found["meshfold_route_dropped_total", frozenset({"hub", RAW.text, "in", "link_loss"})] == 0
     assert found["meshfold_rejected_total", frozenset({"hub", "sig"})] == 0
 
@@ -130,8 +155,8 @@ def test_the_guide_names_every_metric_and_no_other() -> None:
 
 
 def test_routes_beyond_the_bound_stand_together() -> None:
-    many = [{**BRIDGE, "route": f"edge/thermal/r{number:04}"} for number in range(SERIES_MAX + 20)]
-    found = samples(render([{**WELL, "bridges": many, "queues": []}]))
+    many = [replace(BRIDGE, route=f"edge/thermal/r{number:04}") for number in range(SERIES_MAX + 20)]
+    found = samples(render([with_bridges(*many)]))
     messages = {key: value for key, value in found.items() if key[0] == "meshfold_route_messages_total"}
     assert len(messages) == SERIES_MAX + 1
     assert messages["meshfold_route_messages_total", frozenset({"hub", "other", "in"})] == 20 * 7
@@ -139,7 +164,7 @@ def test_routes_beyond_the_bound_stand_together() -> None:
 
 
 def test_metrics_of_several_nodes_stand_side_by_side() -> None:
-    found = samples(render([WELL, {**WELL, "node": "edge", "denials": 5}]))
+    found = samples(render([WELL, well("edge", denials=5)]))
     assert found["meshfold_grant_denials_total", frozenset({"edge"})] == 5
     assert found["meshfold_grant_denials_total", frozenset({"hub"})] == 1
 
@@ -307,10 +332,10 @@ async def until(condition: Callable[[], tuple[int, str]], status: int) -> str:
 async def test_readiness_follows_the_broker_down_and_up(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
 
-        async def vitals() -> dict[str, dict[str, Any] | None]:
-            return {"hub": hub.vitals()}
+        async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
+            return {"hub": await hub.report(*sections)}
 
-        health = serve_health("127.0.0.1:0", vitals, lambda: True)
+        health = serve_health("127.0.0.1:0", reports, lambda: True)
         try:
             await until(lambda: ask(health.address, "/readyz"), 200)
             assert mesh.server is not None
@@ -330,10 +355,10 @@ async def test_readiness_follows_the_broker_down_and_up(mesh: LocalMesh) -> None
 async def test_a_node_that_has_not_started_is_alive_and_not_ready() -> None:
     started = False
 
-    async def vitals() -> dict[str, dict[str, Any] | None]:
+    async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
         return {"hub": None} if started else {}
 
-    health = serve_health("127.0.0.1:0", vitals, lambda: started)
+    health = serve_health("127.0.0.1:0", reports, lambda: started)
     try:
         assert (await asyncio.to_thread(ask, health.address, "/livez"))[0] == 200
         assert (await asyncio.to_thread(ask, health.address, "/healthz/startup"))[0] == 503
@@ -347,19 +372,22 @@ async def test_a_node_that_has_not_started_is_alive_and_not_ready() -> None:
         await asyncio.to_thread(health.close)
 
 
-async def test_a_stuck_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.mesh.telemetry.health_pages.LOOP_S", 0.05)
-    stuck = asyncio.Event()
-
-    async def vitals() -> dict[str, dict[str, Any] | None]:
-        await stuck.wait()
+def test_a_stuck_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
         return {}
 
-    health = serve_health("127.0.0.1:0", vitals, lambda: True)
-    try:
-        assert (await asyncio.to_thread(ask, health.address, "/livez"))[0] == 503
-        assert (await asyncio.to_thread(ask, health.address, "/metrics"))[0] == 503
-        stuck.set()
-        assert (await asyncio.to_thread(ask, health.address, "/livez"))[0] == 200
-    finally:
-        await asyncio.to_thread(health.close)
+    async def serve() -> HealthServer:
+        return serve_health("127.0.0.1:0", reports, lambda: True)
+
+    with asyncio.Runner() as runner:
+        health = runner.run(serve())
+        try:
+            # The loop runs only inside `run`.
+            with monkeypatch.context() as impatient:
+                impatient.setattr("meshfold.mesh.telemetry.health_pages.LOOP_S", 0.05)
+                assert ask(health.address, "/livez")[0] == 503
+                assert ask(health.address, "/metrics")[0] == 503
+            monkeypatch.setattr("meshfold.mesh.telemetry.health_pages.LOOP_S", WAIT_S)
+            assert runner.run(asyncio.to_thread(ask, health.address, "/livez"))[0] == 200
+        finally:
+            health.close()

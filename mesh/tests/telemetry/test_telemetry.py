@@ -12,6 +12,7 @@ from meshfold.core import Event, Graph, Schema, Tracing, event_span, route
 from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace
 from meshfold.mesh.telemetry import Recorder, TelemetrySettings
 from otlp_sink import OtlpSink, Seen
 
@@ -173,16 +174,16 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
         event = edge.graph.publish(RAW, 1.0)
         await until_latest(hub, RAW)
         async with asyncio.timeout(WAIT_S):
-            found: dict[str, Any] = {"spans": []}
-            while not found["spans"]:
-                found = await edge.query("trace", node="hub", event=event.id)
-        by_trace = await edge.query("trace", node="edge", trace=event.trace.hex())
+            found = NO_TRACE
+            while not found.spans:
+                found = await edge.query(TRACE, AskTrace(event=event.id), node="hub")
+        by_trace = await edge.query(TRACE, AskTrace(trace=event.trace.hex()), node="edge")
         with pytest.raises(GrantDenied):
             async with mesh.node("outsider") as outsider:
-                await outsider.query("trace", node="hub", event=event.id)
-    assert found["trace_id"] == by_trace["trace_id"] == event.trace.hex()
-    assert [(span["service"], span["kind"]) for span in found["spans"]] == [("hub", "CONSUMER")]
-    assert found["spans"][0]["parent"] == by_trace["spans"][0]["span_id"]
+                await outsider.query(TRACE, AskTrace(event=event.id), node="hub")
+    assert found.trace_id == by_trace.trace_id == event.trace.hex()
+    assert [(span.service, span.kind) for span in found.spans] == [("hub", "CONSUMER")]
+    assert found.spans[0].parent == by_trace.spans[0].span_id
 
 
 async def test_without_a_variable_nothing_is_sampled(mesh: LocalMesh) -> None:

@@ -16,6 +16,7 @@ from lying import WAIT_S, command
 from meshfold.core import Schema, SystemClock, route
 from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.core.query import EventRow
 from meshfold.mesh import Node
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.audit_log import AuditLog
@@ -29,7 +30,19 @@ from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, 
 from meshfold.mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
 from meshfold.mesh.protocol.members import MEMBER_REMOVE, MEMBER_RETIRE, NODE_DECIDE, ChooseCopy, WhichMember
+from meshfold.mesh.protocol.node_queries import (
+    AUDIT,
+    EXPLAIN,
+    GRAPH,
+    LATEST,
+    AskAudit,
+    AskExplain,
+    AskGraph,
+    AskLatest,
+)
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability, GrantBook, NodeKeys
+from raw_calls import raw_call
 from waiting import until
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
@@ -62,10 +75,10 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             (NODE_DECIDE, ChooseCopy("hub", incarnation="00" * 8)),
             (GROUP_STEP_DOWN, StepDown("line-7")),
             (GROUP_STEP_DOWN, StepDown("control")),
-            ("audit", {}),
+            (AUDIT, AskAudit()),
             (LOG_USAGE, NOTHING),
             (LOG_GET, LogKey("policy")),
-            ("explain", {"who": "hub", "route": SECRET.address}),
+            (EXPLAIN, AskExplain(SECRET.address, who="hub")),
         ]
         async with Node.open(state_dir=member.path) as gate:
             for query, args in asked:
@@ -104,7 +117,7 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
         async with Node.open(state_dir=member.path) as gate:
             for r in (SECRET, LINE):
                 with pytest.raises(GrantDenied):
-                    await gate.query("latest", node="hub", route=r.address)
+                    await gate.query(LATEST, AskLatest(route=r.address), node="hub")
                 answer = await gate.query(RETAINED, RetainedQuery([WantedRoute(r.address, "d")]), node="hub")
                 assert "may not" in answer.routes[0].denied
 
@@ -176,9 +189,11 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
         member = await join_as(mesh, "gate", tmp_path / "gate")
         async with Node.open(state_dir=member.path) as gate:
             with pytest.raises(MeshfoldError):
-                await gate.session.requester.ask(hub.session.runtime.identity, "x" * 100_000, {}, WAIT_S)
+                await gate.session.requester.ask(
+                    hub.session.runtime.identity, raw_call("x" * 100_000), {}, WAIT_S
+                )
         await hub.session.runtime.audit.flush()
-        lines = hub.session.runtime.audit.tail(100)["lines"]
+        lines, _, _ = hub.session.runtime.audit.tail(100)
         assert any('"ask ?"' in line for line in lines) and max(map(len, lines)) < 2000
 
 
@@ -196,31 +211,31 @@ async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMes
         done = await command(mesh, "grant", "issue", "gate", SECRET.text, *words, *caveat)
         assert done.code == 0, done.error
         async with Node.open(state_dir=member.path) as gate:
-            rows = (await gate.query("replay", node="hub", route=SECRET.address))["rows"]
-            assert [row["event"]["value"] for row in rows] == [2]
-            assert (await gate.query("open_payload", node="hub", event=new.id))["rows"]
+            rows = (await gate.query(GRAPH, AskGraph("replay", {"route": SECRET.address}), node="hub")).rows
+            assert [row.event["value"] for row in rows if isinstance(row, EventRow)] == [2] and len(rows) == 1
+            assert (await gate.query(GRAPH, AskGraph("open_payload", {"event": new.id}), node="hub")).rows
             with pytest.raises(MeshfoldError, match="older than"):
-                await gate.query("open_payload", node="hub", event=old.id)
+                await gate.query(GRAPH, AskGraph("open_payload", {"event": old.id}), node="hub")
 
 
 async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await hub.share(SECRET).ready(WAIT_S)
-        asked = {"route": SECRET.address, "count": 1, "deadline_ms": 3_600_000}
+        asked = AskGraph("watch", {"route": SECRET.address, "count": 1}, deadline_ms=3_600_000)
         watches = [
             asyncio.ensure_future(
-                edge.session.requester.ask(hub.session.runtime.identity, "watch", asked, 2 * WAIT_S)
+                edge.session.requester.ask(hub.session.runtime.identity, GRAPH, asked, 2 * WAIT_S)
             )
             for _ in range(50)
         ]
         await until(lambda: hub.session.responder._listener._open[edge.session.runtime.identity.tag] >= 50)
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.to_thread(lambda: True)
-            assert (await edge.query("catalog", node="hub"))["routes"]
+            assert (await edge.query(ROWS, AskRows(("routes",)), node="hub")).routes
         hub.graph.publish(SECRET, 7)
         async with asyncio.timeout(WAIT_S):
             found = await asyncio.gather(*watches)
-        assert all(one["rows"][0]["event"]["value"] == 7 for one in found)
+        assert all(isinstance(row := page.rows[0], EventRow) and row.event["value"] == 7 for page in found)
 
 
 async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_path: Path) -> None:

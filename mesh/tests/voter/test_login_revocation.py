@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import dataclasses
 import json
 import time
 from collections.abc import Callable
@@ -14,6 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from expiring_grants import services_of
 from logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
+from mesh_states import NOBODY_ANSWERS
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
@@ -230,12 +232,12 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
         assert [fault.split()[0] for fault in login_faults(endless)] == ["has"]
         assert len(login_faults(bearer)) == 1
         for jwt, ok in ((kept, True), (bearer, False), (endless, False)):
-            assert login_check(found_with(tuple(login_faults(jwt))))["ok"] is ok
+            assert login_check(found_with(tuple(login_faults(jwt)))).ok is ok
 
 
 def found_with(faults: tuple[str, ...]) -> MeshState:
     """What `doctor` judges, with these faults of the login."""
-    return MeshState({}, 0, True, {}, (0, 0), (), None, faults)
+    return dataclasses.replace(NOBODY_ANSWERS, login_faults=faults)
 
 
 def refused_by(authority: AuthorityFolder, login_pub: bytes) -> int:

@@ -151,7 +151,7 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
     await attack.member.session.runtime.transport.barrier()
     await until(lambda: len(refusals) > count)
     assert attack.rejected["member"] == before.get("member", 0)
-    assert refusals[-1]["action"] == "broker"
+    assert refusals[-1].action == "broker"
 
 
 async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Attack) -> None:

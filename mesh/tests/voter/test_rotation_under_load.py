@@ -34,6 +34,7 @@ from meshfold.mesh.protocol.keys import (
     RotateKey,
     ShredKey,
 )
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.security import Keyring
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.wrap_record import WrapRecord
@@ -93,8 +94,8 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
                 await until(lambda seen=seen: delivered(hub) > seen + 5000)
         await until(lambda: delivered(hub) == load.sent)
         assert lost(hub) == {}
-        rows = [row for row in (await operator.audit_flow())["routes"] if row["route"] == FLOW.text]
-        assert all(row["unexplained"] == 0 and row["dropped"] == {} for row in rows)
+        rows = [row for row in (await operator.audit_flow()).routes if row.route == FLOW.text]
+        assert all(row.unexplained == 0 and row.dropped == {} for row in rows)
         assert len((await operator.query(KEY_LIST, NOTHING, node="hub")).epochs) >= 3
 
 
@@ -325,7 +326,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         # The route goes on under its next epoch, and queries to the new wrapping keys arrive.
         edge.graph.publish(VAULT, 8)
         await until(lambda: delivered(hub, VAULT) == 2)
-        assert (await operator.query("status", node="edge"))["name"] == "edge"
+        assert (await operator.query(REPORT, AskReport(), node="edge")).name == "edge"
         # What was sealed to the replaced keys opens for a while, and never after.
         for node in (hub, edge):
             sync = node.session.policy_sync
@@ -341,7 +342,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
             assert newest.public_key().public_bytes_raw() == keys.wrap_pub
             # The same time has passed for the channels of the operator.
             operator.session.runtime.channels.expire(late_ms)
-        assert (await operator.query("status", node="edge"))["name"] == "edge"
+        assert (await operator.query(REPORT, AskReport(), node="edge")).name == "edge"
         with pytest.raises(WiringError, match="no epoch"):
             await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=99), node="hub")
 
@@ -381,7 +382,7 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
         # Only a box uses the wrapping key.
         monkeypatch.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
         with pytest.raises(FrameRejected) as caught:
-            await edge.session.requester.ask(voter, "status", {}, WAIT_S)
+            await edge.session.requester.ask(voter, REPORT, AskReport(), WAIT_S)
         assert caught.value.reason == "unwrap"
         assert hub.session.runtime.refusals.rejected["unwrap"] == 1
 

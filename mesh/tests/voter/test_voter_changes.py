@@ -330,8 +330,6 @@ async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not
         before = runtime.policy_epoch
         await asyncio.gather(*(ask(MEMBER_RETIRE, WhichMember("edge"), WAIT_S) for _ in range(3)))
         assert runtime.policy_epoch == before + 1
-        await until(
-            lambda: operator.session.bridges.incoming[COUNT.address].flow("operator")[0]["unknown_tail"]
-        )
+        await until(lambda: operator.session.bridges.incoming[COUNT.address].flow("operator")[0].unknown_tail)
         monkeypatch.setattr(runtime.directory, "alive", lambda tag: False)
         assert "edge" not in hub.session.voter.silent_members()

@@ -71,7 +71,7 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
             assert (urgent.value, again.id, again.attempt) == (1, other.id, 2)
             assert time.monotonic() - began >= 0.2
         assert b'meshfold_outbox_unsent_batches{node="hub",route="hub/in/jobs"} 0' in render(
-            [hub.session.metrics.document()]
+            [await hub.report("outboxes")]
         )
 
 
@@ -88,7 +88,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
         poison = collect(hub, POISON)
         await until(lambda: poison)
         assert poison[0].operator == "orders poison: print, attempt 2: OSError: no paper"
-        assert b'what="dead_letters",work="orders"} 1.0' in render([a.vitals() or {}])
+        assert b'what="dead_letters",work="orders"} 1.0' in render([await a.report()])
         await (await queue.consumer("bill").areceive()).ack()
         assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
         again = await printer.areceive()

@@ -17,15 +17,19 @@ from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLa
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.work import candidacy
 from meshfold.mesh.work.journal import CHANGES_MAX
 from meshfold.mesh.work.records import TERM_COMMITS, commits_between, next_number
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
-from meshfold.ops.cli.causes import cause_lines, silent_in
+from meshfold.ops.cli.why import cause_lines, silent_in
 from meshfold.security import Capability
 from storing import eventually, grant, read_all, restart_server, values
 from voting import NAMES
@@ -427,8 +431,8 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         with monkeypatch.context() as cut:
             cut.setattr(edge.session.runtime.transport, "send", lambda *_, **__: None)
             await until(lambda: all(one.session.runtime.directory.silent(tag) for one in (hub, a)))
-            (row,) = (row for row in (await a.query("flow", node="a"))["routes"] if "task" in row)
-            assert row["ended"] and row["unknown_tail"] > 0
+            (row,) = (row for row in (await a.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task)
+            assert row.ended and row.unknown_tail > 0
             assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}
 
 
@@ -457,7 +461,7 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
         work = a.singleton("copy", lease=WAIT_S)(lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS))
         await work.ready(WAIT_S)
         await until(lambda: a.session.failover.terms())
-        assert (await a.query("status", node="a"))["leads"] == ["work/copy/main"]
+        assert (await a.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
 
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
@@ -469,22 +473,27 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         await until(lambda: len(totals) == 2)
         async with mesh.node("operator") as operator:
             flow = await operator.audit_flow()
-        assert not flow["unexplained"] and {
-            (row["producer_name"], row["reader"], row.get("task"), row["delivered"]) for row in flow["routes"]
+        assert not flow.unexplained and {
+            (row.producer_name, row.reader, row.task, row.delivered) for row in flow.routes
         } == {("hub", "a", "totals/main", 2), ("a", "hub", None, 2)}
-        catalog = {row["route"]: row["direction"] for row in (await hub.query("catalog", node="a"))["routes"]}
+        catalog = {
+            row.route: row.direction for row in (await hub.query(ROWS, AskRows(("routes",)), node="a")).routes
+        }
         assert (catalog[NUMBERS.text], catalog[TOTALS.text]) == ("read", "share")
-        assert (await hub.query("latest", node="a", route=TOTALS.text))["event"]["id"] == totals[1].id
-        assert (await hub.query("describe", node="a", task="totals/main", route=TOTALS.text))["rows"]
-        assert (await a.why(totals[1].id))["causes"][0]["node"] == "hub"
+        latest = (await hub.query(LATEST, AskLatest(TOTALS.text), node="a")).event
+        assert latest is not None and latest.id == totals[1].id
+        assert (
+            await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="totals/main"), node="a")
+        ).rows
+        assert (await a.why(totals[1].id)).causes[0].node == "hub"
         async with mesh.node("operator") as operator:
             assert "in task totals/main (now on a)" in next(cause_lines(await operator.why(totals[1].id)))
-        assert [row["work"] for row in (await a.query("status", node="a"))["work"]] == ["totals"]
+        assert [row.work for row in (await a.query(REPORT, AskReport(), node="a")).work] == ["totals"]
         with pytest.raises(WiringError, match="does not run"):
-            await hub.query("describe", node="a", task="other/main", route=TOTALS.text)
+            await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a")
         for node, r in ((hub, NUMBERS), (a, TOTALS)):
-            (outbox,) = node.session.metrics.document()["outboxes"]
-            assert outbox["route"] == r.text and 0 < outbox["outbox_bytes"] < outbox["outbox_limit_bytes"]
+            (outbox,) = (await node.report("outboxes")).rows.outboxes
+            assert outbox.route == r.text and 0 < outbox.outbox_bytes < outbox.outbox_limit_bytes
 
 
 @pytest.mark.slow

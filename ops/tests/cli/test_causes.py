@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
-from meshfold.mesh.protocol.lineage import ASKS_MAX, EVENTS_MAX, LineageWalk, filter_causes
-from meshfold.ops.cli.causes import cause_lines, silent_in
+from meshfold.mesh.node.lineage_walk import ASKS_MAX, LineageWalk
+from meshfold.mesh.protocol.lineage import EVENTS_MAX, Cause, filter_causes
+from meshfold.ops.cli.why import cause_lines, silent_in
 
 load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name in ("load", "mean", "alarm"))
 
@@ -20,14 +19,14 @@ async def test_large_windows_share_the_budget_and_a_silent_node_is_asked_once() 
         graph.publish(means, 1, parents=[sensor.publish(load, 1) for _ in range(200)]) for _ in range(3)
     ]
 
-    async def ask(producer: bytes, event: str, depth: int) -> dict[str, Any]:
+    async def ask(producer: bytes, event: str, depth: int) -> Cause:
         asked.append(event)
         raise TransportTimeout("too slow")
 
     tree = await LineageWalk(graph, {}, lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=windows).id)
     text = "\n".join(cause_lines(tree))
     assert text.count("line/press/mean") == text.count("of 200 causes") == 3 and text.count("\n") < 24
-    assert sum(len(mean["causes"]) for mean in tree["causes"]) < EVENTS_MAX
+    assert sum(len(mean.causes) for mean in tree.causes) < EVENTS_MAX
     assert len(asked) == 1 and silent_in(tree) == {"b: too slow"} and "retains" not in text
 
 
@@ -50,7 +49,7 @@ async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> No
         asked.append(event)
 
     tree = await LineageWalk(graph, {}, lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=parents).id)
-    assert tree["cut"] and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked
+    assert tree.cut and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked
 
 
 async def test_an_unknown_cause_has_the_reason_that_applies() -> None:

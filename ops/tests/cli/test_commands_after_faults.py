@@ -11,10 +11,11 @@ from lying import command
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.store.entry_reader import EntryReader
-from meshfold.ops.cli.groups import problems_of
-from meshfold.ops.cli.mesh_checks import task_checks
 from meshfold.security import Capability
+from reporting import found_at
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
 from working import LEASE_S, worker
@@ -52,10 +53,10 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
         ]
         assert (await command(mesh, "leader", "ratio")).out.startswith("a leads ratio")
         await store(edge, shared, [0, 1])
-        await eventually(lambda: a.session.failover.figures()[0]["counters"]["failed"])
+        await eventually(lambda: a.session.failover.task_rows()[0].counters["failed"])
         await first.close()
         await eventually(lambda: second.running)
-        assert "ratio/main: 1 exceptions" in str(task_checks({"b": await b.query("status", node="b")}))
+        assert "ratio/main: 1 exceptions" in await found_at(b, Kind.TASKS)
 
 
 async def test_the_command_does_not_publish_on_a_durable_route(mesh: LocalMesh) -> None:
@@ -82,15 +83,8 @@ async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attemp
         assert "hub: a reader of the store waits: no leader" in seen[1]
 
 
-def test_a_node_that_answers_is_not_called_silent() -> None:
-    hub = {"problems": ["edge is silent: check its process"]}
-    assert problems_of({"hub": hub}, ["hub"]) == set(hub["problems"])
-    (problem,) = problems_of({"hub": hub, "edge": {"problems": []}}, ["hub"])
-    assert problem.startswith("hub gets no heartbeats from edge, although edge answers")
-
-
 async def test_the_first_query_after_an_unclean_stop_is_not_counted_as_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         await killed(await mesh.node("edge").__aenter__())
         async with mesh.node("edge"):
-            assert "age" not in (await hub.query("status", node="edge"))["rejected"]
+            assert "age" not in (await hub.query(REPORT, AskReport(), node="edge")).rejected

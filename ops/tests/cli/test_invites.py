@@ -41,7 +41,7 @@ async def test_metrics_tell_when_the_issuer_and_the_first_fleet_expire(
     async with founded(tmp_path, "hub") as machines:
 
         def expires_ms(kind: str) -> object:
-            return machines.nodes["hub"].session.metrics.document()["expires_ms"].get(kind)
+            return machines.nodes["hub"].session.voter.expires_ms.get(kind)
 
         await until(lambda: expires_ms("issuer"))
         assert expires_ms("issuer") == machines.authority("hub").issuer.certificate.not_after_ms

@@ -51,16 +51,16 @@ def server(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.mark.parametrize("server", [""], indirect=True)
 def test_a_plain_server_has_no_open_doors(server: str) -> None:
-    assert monitor_check(server_info(server))["ok"]
+    assert monitor_check(server_info(server)).ok
 
 
 @pytest.mark.parametrize("server", [DOORS], indirect=True)
 def test_open_doors_and_flags_are_named(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = monitor_check(server_info(server))
-    assert not found["ok"]
+    assert not found.ok
     for word in ("mqtt is open", "websocket is open", "js_ack_fc_v2"):
-        assert word in found["detail"]
-    assert found["fix"]
+        assert word in found.detail
+    assert found.fix
 
 
 @pytest.mark.parametrize(

@@ -15,15 +15,12 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.apps.runner import run_node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.ops.cli.mesh_checks import failure_checks
+from meshfold.mesh.protocol.problem import LISTED_MAX, Kind
 from meshfold.ops.cli.node_run import _with_traceback
+from reporting import found_at, told_by
 from separate_folders import founded
 from voting import WAIT_S
 from waiting import until
-
-
-async def told_by(node: Node) -> list[str]:
-    return list((await node.session.responder.answer_self("status", {}))["problems"])
 
 
 async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
@@ -79,7 +76,7 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
         await until(lambda: hub.read(level).counters["delivered"] == 1)
 
         def tail() -> int:
-            return sum(row["unknown_tail"] for row in hub.session.bridges.incoming[level.address].flow("hub"))
+            return sum(row.unknown_tail for row in hub.session.bridges.incoming[level.address].flow("hub"))
 
         def nothing(*_: object, **__: object) -> None:
             """The way out of the edge is cut; what is sent to it arrives."""
@@ -88,11 +85,11 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
             cut.setattr(edge.session.runtime.transport, "send", nothing)
             await until(lambda: hub.session.voter.silent_members() == ["edge"])
             flow = await operator.audit_flow()
-            assert flow["silent"] == ["edge: it fell silent"] and flow["routes"][0]["silent"]
+            assert flow.silent == ["edge: it fell silent"] and flow.routes[0].silent
             assert tail() > 0
             assert any("edge is silent" in problem for problem in await told_by(hub))
         await until(lambda: tail() == 0)
-        assert (await operator.audit_flow())["silent"] == []
+        assert (await operator.audit_flow()).silent == []
         assert await told_by(hub) == []
 
 
@@ -133,11 +130,11 @@ async def test_problems_are_bounded(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         for number in range(PROBLEMS_MAX + 5):
             hub.session.runtime.problems.report(str(number), f"problem {number}")
-        found = hub.session.runtime.problems.lines()
-        assert (len(found), found[0], found[-1]) == (
-            PROBLEMS_MAX,
-            "hub: problem 5",
-            f"hub: problem {PROBLEMS_MAX + 4}",
+        told = await told_by(hub)
+        assert (len(told), told[0]) == (LISTED_MAX + 1, "hub: problem 5")
+        assert (
+            told[-1]
+            == f"hub: {PROBLEMS_MAX + 5 - LISTED_MAX} more problems of the kind `node` are not listed"
         )
 
 
@@ -169,7 +166,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
         await until(lambda: hub.session.voter.silent_members() == ["lost"])
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
-            assert "lost: it fell silent" in (await operator.audit_flow())["silent"]
+            assert "lost: it fell silent" in (await operator.audit_flow()).silent
             await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("lost"), WAIT_S)
         await until(lambda: expected() == {"late"} and not hub.session.voter.silent_members())
 
@@ -217,6 +214,5 @@ async def test_an_operator_that_raises_is_logged_and_doctor_warns(
         hub.graph.publish_many(level, [1.0, 2.0])
         await until(lambda: "hub, failure 2: " in caplog.text)
         hub.graph.publish(level, 3.0)
-        (warning,) = failure_checks({"hub": await hub.query("status", node="hub")})
-        assert "3 at hub" in warning["detail"]
+        assert "3 at hub" in await found_at(hub, Kind.FAILURES)
     assert caplog.text.count("ZeroDivisionError") == 1

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from meshfold.core.errors import WiringError
+from meshfold.core.query import Answer, BoundRow, TaintRow
+from meshfold.mesh.protocol.call import Answers
+from meshfold.mesh.protocol.node_queries import LatestEvent
 from meshfold.ops.cli.query import arguments, rows_text
 
 
@@ -25,18 +26,17 @@ def test_words_that_are_no_fields_are_refused(words: list[str], why: str) -> Non
 
 
 def test_an_answer_is_one_line_a_row_and_says_how_it_goes_on() -> None:
-    rows = [
-        {"row": "TaintRow", "route": "a/b/c", "taint": "TIME_UNKNOWN", "events": 2},
-        {"row": "GapRow", "first": None},
-    ]
-    one = rows_text({"rows": rows, "next": "0 7", "error": "", "message": ""}, "edge")
-    assert one == [
+    page = Answer([TaintRow("a/b/c", "TIME_UNKNOWN", "e1", 2), BoundRow("a/b/c", None, [])], "0 7")
+    assert rows_text(Answers({"edge": page})) == [
         "edge:",
-        "  taint      route=a/b/c taint=TIME_UNKNOWN events=2",
-        "  gap        ",
+        "  taint      route=a/b/c taint=TIME_UNKNOWN first=e1 events=2",
+        "  bound      route=a/b/c seen=[]",
         '  more: --node edge --after "0 7"',
     ]
-    everyone = {"answers": {"hub": {"routes": [1]}}, "silent": ["edge: refused"]}
-    assert rows_text(everyone, None) == ["hub:", '  {"routes": [1]}', "no answer from edge: refused"]
-    refused: dict[str, Any] = {"rows": [], "next": None, "error": "core.wiring", "message": "no route"}
-    assert rows_text({"answers": {"hub": refused}, "silent": []}, None) == ["hub:", "  core.wiring: no route"]
+    assert rows_text(Answers({"hub": LatestEvent(None)}, ("edge: refused",))) == [
+        "hub:",
+        '  {"event": null}',
+        "no answer from edge: refused",
+    ]
+    refused = Answer(error="core.wiring", message="no route")
+    assert rows_text(Answers({"hub": refused})) == ["hub:", "  core.wiring: no route"]

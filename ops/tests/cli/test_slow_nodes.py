@@ -5,18 +5,24 @@ from __future__ import annotations
 import threading
 
 import pytest
+from healthy_node import FLOW
 from lying import command
 from meshfold.core import Schema, route
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.ops.cli.mesh_checks import backlog_check, load_check
+from meshfold.mesh.protocol.findings import backlog_problems, findings
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import Rows
+from meshfold.ops.cli.problem_checks import problem_checks
+from msgspec.structs import replace
 from waiting import WAIT_S, until
 
 
 @pytest.mark.parametrize(("rate_hz", "warns"), [(0.0, True), (200.0, True), (50_000.0, False)])
 def test_doctor_warns_of_events_that_wait_too_long(rate_hz: float, warns: bool) -> None:
-    row = {"route": "a/press/load", "ended": False, "pending": 35_319, "rate_hz": rate_hz}
-    found = backlog_check({"panel": {"routes": [row]}})
-    assert found["warn"] == ("a/press/load wait for panel" in found["detail"]) == warns
+    row = replace(FLOW, route="a/press/load", pending=35_319, rate_hz=rate_hz)
+    checks = problem_checks(backlog_problems("panel", Rows(flow=[row])), {}, [])
+    (backlog,) = (check for check in checks if check.name == "backlog")
+    assert backlog.warn == ("a/press/load wait for panel" in backlog.detail) == warns
 
 
 @pytest.mark.slow
@@ -29,5 +35,5 @@ async def test_a_route_shows_its_readers_and_a_blocked_loop_is_named(mesh: Local
         await until(lambda: panel.graph.latest(load) is not None)
         assert "reader panel: " in str(await command(mesh, "route", "show", load.text))
         threading.Event().wait(2.0)  # the fault: an app blocks the loop
-        status = await hub.query("status", node="panel", timeout=WAIT_S)
-        assert "the event loop of panel" in load_check({"panel": status})["detail"]
+        status = await hub.query(REPORT, AskReport(), node="panel", timeout=WAIT_S)
+        assert "the event loop of panel" in str(findings({"panel": status}))

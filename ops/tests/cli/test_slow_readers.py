@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any
 
 import pytest
 from lying import command
 from meshfold.core import Schema, route, sum_
-from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.problem import Kind
 from meshfold.mesh.store import DurableLog
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.mesh.store.sender import Sender
-from meshfold.ops.cli.mesh_checks import backlog_check
+from reporting import found_at
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
 from working import collect, worker
@@ -23,15 +22,11 @@ LEVEL = route("edge", "tank", "level", schema=Schema.int())
 pytestmark = pytest.mark.slow
 
 
-async def flow_of(node: Node) -> dict[str, Any]:
-    return await node.query("flow", node=node.name)
-
-
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.protocol.flow_totals.BEHIND_S_MIN", 0.1)
-    monkeypatch.setattr("meshfold.ops.cli.mesh_checks.BACKLOG_S_MAX", 0.1)
+    monkeypatch.setattr("meshfold.mesh.protocol.findings.BACKLOG_S_MAX", 0.1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         for number in range(10):
@@ -39,13 +34,13 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
         stream = hub.graph.stream(COUNTS, capacity=2, overflow="block")
         reader = await hub.read(COUNTS, since="first").ready(WAIT_S)
         await until(
-            lambda: reader.counters["held"] and hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"]
+            lambda: reader.counters["held"] and hub.session.bridges.readers()[0].flow("hub")[0].behind_s
         )
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text)):
             assert " s behind" in (await command(mesh, *words)).out, words
-        assert f"hub reads {COUNTS.text} " in str(backlog_check({"hub": await flow_of(hub)}))
+        assert f"hub reads {COUNTS.text} " in await found_at(hub, Kind.BACKLOG)
         assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
-        await eventually(lambda: not hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"])
+        await eventually(lambda: not hub.session.bridges.readers()[0].flow("hub")[0].behind_s)
 
 
 async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
@@ -57,7 +52,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
-            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"])
+            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0].behind_s)
         )
         stamp = DurableLog.stamp
         # As if the event had waited in the outbox for 30 s.
@@ -85,7 +80,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
-            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0]["behind_s"])
+            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0].behind_s)
         )
         monkeypatch.setattr(DurableLog, "stamp", lambda *args: (now := stamp(*args)) and now - (30_000 << 16))
         for number in range(3):
@@ -96,7 +91,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
             assert line in (await command(mesh, *words)).out, words
         reconnected.set()
         await until(lambda: len(ages) == 3 and not shared.counters["unsent"])
-        assert min(ages[:2]) >= 29 and not (await flow_of(edge))["outboxes"]
+        assert min(ages[:2]) >= 29 and not await found_at(edge, Kind.BACKLOG)
 
 
 async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silent(
@@ -110,10 +105,10 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         reader = hub.session.bridges.readers()[0]
         silent.set()
-        await eventually(lambda: reader.flow("hub")[0]["behind_unknown"])
+        await eventually(lambda: reader.flow("hub")[0].behind_unknown)
         assert "reads the store an unknown time behind" in (await command(mesh, "audit", "flow")).out
         silent.clear()
-        await eventually(lambda: not reader.flow("hub")[0]["behind_unknown"])
+        await eventually(lambda: not reader.flow("hub")[0].behind_unknown)
 
 
 async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:
@@ -159,7 +154,5 @@ async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_los
         await until(lambda: stream.counters.offered == 500)
         assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
         assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500
-        await eventually(lambda: hub.session.bridges.readers()[0].flow("hub")[0]["rate_hz"] < 500)
-        assert f"500 events of {LEVEL.text} wait in a stream of hub" in str(
-            backlog_check({"hub": await flow_of(hub)})
-        )
+        await eventually(lambda: hub.session.bridges.readers()[0].flow("hub")[0].rate_hz < 500)
+        assert f"500 events of {LEVEL.text} wait in a stream of hub" in await found_at(hub, Kind.BACKLOG)

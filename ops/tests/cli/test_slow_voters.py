@@ -10,7 +10,8 @@ from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import NoQuorum, TransportTimeout
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
-from meshfold.ops.cli.status import _status, screen_of
+from meshfold.mesh.protocol.leaders import GroupState
+from meshfold.ops.cli.status import Status, screen_of, status_of
 from waiting import until
 
 
@@ -20,7 +21,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
     async def never(*_: object) -> Any:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("meshfold.ops.cli.groups.LEADERLESS_S", 0.0)
+    monkeypatch.setattr("meshfold.mesh.protocol.findings.LEADERLESS_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         hub.session.responder.serve(ELECTION_CAMPAIGN, never)
         with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):
@@ -29,7 +30,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
             )
         campaign = asyncio.ensure_future(edge.election("line").campaign())
         await until(edge.session.electorate.campaigns)
-        screen = "\n".join(screen_of(await _status(operator), 200, 50))
+        screen = "\n".join(screen_of(await status_of(operator), 200, 50))
         await end_jobs((campaign,))
         assert "line: leader unknown, waiting to lead: edge" in screen
         assert "problem: edge: has waited" in screen
@@ -39,8 +40,8 @@ async def test_status_names_no_leader_whose_lease_has_ended_at_its_node(mesh: Lo
     async def unanswered(*_: object) -> Any:
         raise NoQuorum("no majority", group="control")
 
-    async def leaders() -> list[str]:
-        return [one["leader"] for one in (await _status(operator))["groups"] if one["group"] == "line"]
+    async def leaders() -> list[str | None]:
+        return [one.leader for one in (await status_of(operator)).groups if one.group == "line"]
 
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge") as edge:
@@ -63,10 +64,12 @@ async def test_status_says_when_the_leader_cannot_list_the_elections(
 
     async with mesh.node("hub"), mesh.node("operator") as operator:
         monkeypatch.setattr("meshfold.consensus.Elections.all", late)
-        assert "leaders of elections are unknown" in str((await _status(operator))["problems"])
+        assert "leaders of elections are unknown" in str((await status_of(operator)).problems)
 
 
 def test_status_says_when_the_holder_of_a_lease_does_not_answer() -> None:
-    groups = [{"group": "line", "kind": "election", "leader": "edge", "term": 7}]
-    document = {"mesh": "plant", "nodes": [], "groups": groups, "problems": [], "silent": []}
+    groups = [GroupState("line", "election", "edge", 7, 7, None)]
+    document = Status(
+        mesh="plant", nodes=[], servers=1, groups=groups, problems=[], warnings=[], findings=[], silent=()
+    )
     assert "leader edge (does not answer;" in screen_of(document, 200, 50)[1]

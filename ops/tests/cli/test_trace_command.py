@@ -7,29 +7,38 @@ from typing import Any
 import pytest
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import WiringError
+from meshfold.mesh.protocol.traces import AskTrace, Span, SpanLink, Trace
 from meshfold.ops.cli.trace import trace_query, tree
+from msgspec.structs import replace
 
 RAW = route("edge", "thermal", "raw", schema=Schema.float())
 
 
-def span(
-    service: str, name: str, span_id: str, parent: str | None, start_ms: float, **more: Any
-) -> dict[str, Any]:
+def span(service: str, name: str, span_id: str, parent: str | None, start_ms: float, **more: Any) -> Span:
     start = int(start_ms * 1e6)
-    times = {"start_ns": start, "end_ns": start + 500_000}
-    return (
-        {"service": service, "name": name, "span_id": span_id, "parent": parent, "links": [], "error": None}
-        | times
-        | more
+    plain = Span(
+        service=service,
+        name=name,
+        kind="INTERNAL",
+        span_id=span_id,
+        parent=parent,
+        links=[],
+        start_ns=start,
+        end_ns=start + 500_000,
+        event=None,
+        route=RAW.text,
+        error=None,
+        attributes={},
     )
+    return replace(plain, **more)
 
 
 def test_events_traces_and_routes_are_told_apart() -> None:
     event = Graph(name="edge").publish(RAW, 1.0)
-    assert trace_query(event.id) == {"event": event.id}
-    assert trace_query(event.trace.hex()) == {"trace": event.trace.hex()}
-    assert trace_query("edge/thermal/raw") == {"route": "edge/thermal/raw"}
-    assert trace_query(RAW.address) == {"route": "edge/thermal/raw"}
+    assert trace_query(event.id) == AskTrace(event=event.id)
+    assert trace_query(event.trace.hex()) == AskTrace(trace=event.trace.hex())
+    assert trace_query("edge/thermal/raw") == AskTrace(route="edge/thermal/raw")
+    assert trace_query(RAW.address) == AskTrace(route="edge/thermal/raw")
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "a/b", "a" * 52 + "/"])
@@ -43,9 +52,9 @@ def test_spans_stand_under_their_parents() -> None:
         span("edge", "publish edge/thermal/raw", "1", None, 10.0),
         span("edge", "send edge/thermal/raw", "2", "1", 11.0, error="mesh.too_large"),
         span("hub", "process edge/thermal/raw", "3", "1", 12.0),
-        span("hub", "pipe hub/thermal/mean", "4", "3", 12.1, links=[{}, {}]),
+        span("hub", "pipe hub/thermal/mean", "4", "3", 12.1, links=[SpanLink("a", "b")] * 2),
     ]
-    assert tree({"trace_id": "abc", "spans": spans}) == [
+    assert tree(Trace("abc", None, spans)) == [
         "trace abc",
         "    0.000 ms     0.500 ms  edge: publish edge/thermal/raw",
         "    1.000 ms     0.500 ms    edge: send edge/thermal/raw  (mesh.too_large)",
@@ -56,5 +65,11 @@ def test_spans_stand_under_their_parents() -> None:
 
 def test_a_span_whose_parent_nobody_remembers_is_shown_all_the_same() -> None:
     spans = [span("hub", "process edge/thermal/raw", "3", "gone", 12.0)]
-    assert len(tree({"trace_id": "abc", "spans": spans})) == 2
-    assert tree({"trace_id": None, "spans": []}) == []
+    assert len(tree(Trace("abc", None, spans))) == 2
+    assert tree(Trace(None, None, [])) == []
+
+
+def test_spans_that_name_each_other_as_parents_are_each_told_once() -> None:
+    parents = {"a": "b", "b": "a", "c": "c", "d": None, "e": "d"}
+    spans = [span("n", "s", span_id, parent, 0.0) for span_id, parent in parents.items()]
+    assert len(tree(Trace("t", None, spans))) == 1 + len(spans)

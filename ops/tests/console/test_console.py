@@ -12,17 +12,19 @@ from typing import Any
 
 import httpx
 import pytest
+from healthy_node import FLOW
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.flow_totals import totals_of
+from meshfold.mesh.protocol.flow_totals import Traffic, totals_of
 from meshfold.mesh.protocol.grants import GRANT_LIST
 from meshfold.ops.console.api import STATIC
 from meshfold.ops.console.listener import listen_on
 from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Schedule
 from meshfold.ops.console.server import serve
+from msgspec.structs import replace
 from storing import COUNTS
 from waiting import WAIT_S, until
 
@@ -171,12 +173,11 @@ def test_watched_parts_stay_fresh_in_a_large_mesh_and_none_is_left_out() -> None
 
 
 def test_totals_count_the_rate_of_a_route_once() -> None:
-    row = {"route": "a/b/c", "rate_hz": 10.0, "pending": 1, "dropped": {"late": 2}, "unexplained": 0}
-    row["behind_s"] = 30.0
-    totals = totals_of([row | {"producer_name": name, "ended": name == "old"} for name in ("a", "b", "old")])
-    assert (totals["rate_hz"], totals["pending"], totals["lost"]) == (10.0, 3, 6)
-    each = {"routes": 1, "rate_hz": 5.0, "pending": 1, "behind_s": 30.0, "behind_unknown": False}
-    assert totals["producers"] == {"a": each, "b": each}
+    row = replace(FLOW, rate_hz=10.0, pending=1, dropped={"late": 2}, behind_s=30.0)
+    totals = totals_of([replace(row, producer_name=name, ended=name == "old") for name in ("a", "b", "old")])
+    assert (totals.rate_hz, totals.pending, totals.lost) == (10.0, 3, 6)
+    each = Traffic(routes=1, rate_hz=5.0, pending=1, behind_s=30.0)
+    assert totals.producers == {"a": each, "b": each}
 
 
 async def test_why_names_the_route_of_an_event_that_is_no_longer_retained(mesh: LocalMesh) -> None:

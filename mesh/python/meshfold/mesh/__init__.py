@@ -18,7 +18,11 @@ if TYPE_CHECKING:
     from meshfold.mesh.node.apps.runner import run_app
     from meshfold.mesh.node.local import LocalMesh
     from meshfold.mesh.node.placement import NodePlacement
+    from meshfold.mesh.protocol.flow_totals import FlowAudit
+    from meshfold.mesh.protocol.lineage import Cause
+    from meshfold.mesh.protocol.problem import Problem
     from meshfold.mesh.protocol.queues import QueueSnapshot
+    from meshfold.mesh.protocol.report import Report
     from meshfold.mesh.rpc.control_log import NodeLog
     from meshfold.mesh.rpc.election import Election
     from meshfold.mesh.work.join import MeshJoinPlan
@@ -30,9 +34,11 @@ if TYPE_CHECKING:
 
 __all__ = (
     "Bridge",
+    "Cause",
     "ConfigError",
     "Context",
     "Election",
+    "FlowAudit",
     "Job",
     "LocalMesh",
     "Member",
@@ -41,9 +47,11 @@ __all__ = (
     "Node",
     "NodeLog",
     "NodePlacement",
+    "Problem",
     "QueueConsumer",
     "QueueSnapshot",
     "Reply",
+    "Report",
     "Settlement",
     "TaskStatus",
     "TooLarge",
@@ -57,8 +65,10 @@ __all__ = (
 
 _HOMES = {
     "Bridge": "meshfold.mesh.live",
+    "Cause": "meshfold.mesh.protocol.lineage",
     "Context": "meshfold.mesh.member.context",
     "Election": "meshfold.mesh.rpc.election",
+    "FlowAudit": "meshfold.mesh.protocol.flow_totals",
     "Job": "meshfold.mesh.work.queues.job",
     "LocalMesh": "meshfold.mesh.node.local",
     "Member": "meshfold.mesh.node",
@@ -68,6 +78,8 @@ _HOMES = {
     "QueueSnapshot": "meshfold.mesh.protocol.queues",
     "NodeLog": "meshfold.mesh.rpc.control_log",
     "NodePlacement": "meshfold.mesh.node.placement",
+    "Problem": "meshfold.mesh.protocol.problem",
+    "Report": "meshfold.mesh.protocol.report",
     "Reply": "meshfold.mesh.base.reply",
     "Settlement": "meshfold.mesh.work.queues.settlements",
     "TaskStatus": "meshfold.mesh.work.work",

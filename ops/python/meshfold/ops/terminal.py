@@ -9,11 +9,14 @@ from typing import Final, Literal
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.text import Text
 
-__all__ = ("Column", "Screen", "reasons")
+__all__ = ("Column", "Screen", "problem_notes", "reasons")
 
 GAP: Final = 2
 #: The head of the table, its rule, the line after it, and three lines for messages above the view.
 FRAME_LINES: Final = 6
+#: Problems that a live view shows, and the characters of each.
+PROBLEMS_MAX: Final = 3
+PROBLEM_CHARS_MAX: Final = 150
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,19 @@ class Screen:
             widths[place] = min(full[place], width + room)
             room -= widths[place] - width
         return dict(sorted(widths.items()))
+
+
+def problem_notes(errors: Sequence[str], warnings: Sequence[str]) -> list[Text]:
+    """Return the notes of a live view for the first problems, and one that counts the others."""
+    notes = [Text(f"problem: {line}", style="red") for line in errors]
+    notes += [Text(f"warning: {line}", style="yellow") for line in warnings]
+    for note in notes:
+        note.truncate(PROBLEM_CHARS_MAX, overflow="ellipsis")
+    if len(notes) > PROBLEMS_MAX:
+        notes[PROBLEMS_MAX:] = [
+            Text(f"and {len(notes) - PROBLEMS_MAX} more: see `meshfold status`", style="yellow")
+        ]
+    return notes
 
 
 def reasons(dropped: Mapping[str, int]) -> str:

@@ -41,7 +41,7 @@ class Problems:
 
     >>> graph.problems.report("database", "the database refuses the login", fix="renew the password")
     >>> graph.problems.lines()
-    ['graph: the database refuses the login; renew the password']
+    ['kiln: the database refuses the login; renew the password']
     >>> graph.problems.clear("database")
     >>> graph.problems.open()
     []

@@ -35,9 +35,7 @@ def ask(
     return answers.page(answers.ANSWERS[type(request.command)](features, sight, request.command), request)
 
 
-async def watch(
-    graph: Kernel, sight: Sight, limit: int, fields: dict[str, Any], longest_s: float
-) -> say.Answer:
+async def watch(graph: Kernel, sight: Sight, request: asked.Request, longest_s: float) -> say.Answer:
     """Return the next events of a route without blocking a thread.
 
     Ends when there are enough events, or at the deadline.
@@ -46,7 +44,7 @@ async def watch(
     """
     import asyncio
 
-    request = _request("watch", limit, "", fields)
+    request.checked()
     assert isinstance(request.command, asked.Watch)
     r = answers.visible(graph, sight, request.command.route, Action.PAYLOAD_OPEN)
     rows: list[say.Row] = []

@@ -33,7 +33,7 @@ __all__ = (
 )
 
 
-class _Base(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="row", tag=True):
+class _Base(msgspec.Struct, frozen=True, tag_field="row", tag=True):
     pass
 
 
@@ -274,7 +274,7 @@ Row: TypeAlias = (
 )
 
 
-class Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Answer(msgspec.Struct, frozen=True):
     """A page of rows.
 
     `next` is the `after` of the following page; None on the last page. If the query failed, `error` is the code of the error

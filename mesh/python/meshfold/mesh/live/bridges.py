@@ -16,12 +16,13 @@ from meshfold.mesh.live.sent_frames import SentFrames
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX
 from meshfold.mesh.protocol.records import Checkpoint, Difference
+from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.write_server import WriteServer
 
-__all__ = ("Bridges",)
+__all__ = ("Bridges", "Reader")
 
 
-class _Reader(Protocol):
+class Reader(Protocol):
     """A bridge that reads a route, live or from the store. See `IncomingBridge`."""
 
     route: Route[Any]
@@ -32,12 +33,12 @@ class _Reader(Protocol):
     def counters(self) -> dict[str, Any]: ...
     @property
     def rate(self) -> RateMeter: ...
-    def flow(self, reader: str) -> list[dict[str, Any]]: ...
+    def flow(self, reader: str) -> list[FlowRow]: ...
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None: ...
     def latest(self) -> Event[Any] | None: ...
 
 
-class _StoredReader(_Reader, Protocol):
+class _StoredReader(Reader, Protocol):
     def last_seq(self, producer: bytes, incarnation: bytes) -> int | None: ...
 
 
@@ -154,7 +155,7 @@ class Bridges:
         bridge = self.outgoing.get(address)
         return None if bridge is None or bridge.state == "closed" else bridge.route
 
-    def readers(self) -> list[_Reader]:
+    def readers(self) -> list[Reader]:
         """The newest bridge that reads each route."""
         return list({**self.incoming, **self.stored}.values())
 

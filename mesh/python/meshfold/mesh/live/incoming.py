@@ -37,6 +37,7 @@ from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.records import Checkpoint, Credit, encode
+from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.security import Opened
 from meshfold.security.frame import FIRST_SEQ, N_EVENTS, SENDER, SENDER_TAG
 
@@ -452,10 +453,10 @@ class IncomingBridge(Bridge):
         if not clean and producer in self._checkpoints:
             self._unknown_tails.setdefault(producer, TAP_EVENTS_MAX)
 
-    def flow(self, reader: str) -> list[dict[str, Any]]:
+    def flow(self, reader: str) -> list[FlowRow]:
         """The accounting of each incarnation of a producer: `offered = delivered + dropped + pending`.
 
-        Until an open bridge has heard a producer, it has one row without a producer.
+        Until an open bridge has heard a producer, it has one row without a producer. The node adds `producer_name` and `ended`.
         """
         rows = [
             self._row(reader, Producer(known.producer, known.incarnation), known.counters, known.last)
@@ -465,7 +466,7 @@ class IncomingBridge(Bridge):
             return rows
         return [self._row(reader, Producer(b"", b""), sum_counters([]), 0)]
 
-    def _row(self, reader: str, producer: Producer, counters: Any, last_seq: int) -> dict[str, Any]:
+    def _row(self, reader: str, producer: Producer, counters: Any, last_seq: int) -> FlowRow:
         checkpoint = self._checkpoints.get(producer)
         lost = dict(counters.dropped)
         head = self._lost_heads.get(producer, 0)
@@ -491,23 +492,27 @@ class IncomingBridge(Bridge):
             lost["link_loss"] -= unknown
             lost["epoch_unknown"] = unknown
         lost = {reason: count for reason, count in lost.items() if count}
-        return {
-            "route": self.route.text,
-            "reader": reader,
-            "producer": producer.tag.hex(),
-            "incarnation": producer.incarnation.hex(),
-            "published": published,
-            "offered": offered,
-            "delivered": counters.delivered,
-            "replayed": counters.replayed,
-            "dropped": lost,
-            "refetched": min(self._refetched[producer], lost.get("link_loss", 0)),
-            "pending": pending,
-            "unexplained": offered - counters.delivered - sum(lost.values()) - pending,
-            "unknown_tail": self._unknown_tails.get(producer, 0),
-            "rate_hz": self._rate.rate_hz(self._clock.mono_ns()),
-            "latency_ms": self._rate.latency_ms(),
-        }
+        return FlowRow(
+            route=self.route.text,
+            reader=reader,
+            producer=producer.tag.hex(),
+            incarnation=producer.incarnation.hex(),
+            producer_name="",
+            ended=False,
+            published=published,
+            offered=offered,
+            delivered=counters.delivered,
+            replayed=counters.replayed,
+            dropped=lost,
+            refetched=min(self._refetched[producer], lost.get("link_loss", 0)),
+            pending=pending,
+            unexplained=offered - counters.delivered - sum(lost.values()) - pending,
+            unknown_tail=self._unknown_tails.get(producer, 0),
+            rate_hz=self._rate.rate_hz(self._clock.mono_ns()),
+            latency_ms=self._rate.latency_ms(),
+            behind_s=0.0,
+            behind_unknown=False,
+        )
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""

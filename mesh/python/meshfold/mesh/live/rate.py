@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from typing import Any, Final
+from typing import Final
+
+from meshfold.mesh.protocol.route_rows import Latencies
 
 __all__ = ("RateMeter",)
 
@@ -57,6 +59,6 @@ class RateMeter:
             "p99": round(ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))], 3),
         }
 
-    def histogram(self) -> dict[str, Any]:
-        """All latencies since the start: `bounds_s`, `counts` (one more than bounds) and `sum_s`."""
-        return {"bounds_s": list(BOUNDS_S), "counts": list(self._buckets), "sum_s": round(self._sum_s, 9)}
+    def histogram(self) -> Latencies:
+        """All latencies since the start."""
+        return Latencies(list(BOUNDS_S), list(self._buckets), round(self._sum_s, 9))

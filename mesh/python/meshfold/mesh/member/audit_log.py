@@ -12,7 +12,7 @@ import os
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import uninterrupted
@@ -187,14 +187,14 @@ class AuditLog:
         finally:
             os.close(descriptor)
 
-    def tail(self, count: int) -> dict[str, Any]:
-        """The last lines, and whether the whole current file verifies."""
+    def tail(self, count: int) -> tuple[list[str], bool, str]:
+        """Return the last lines, whether they begin with the first one ever, and why the current file does not verify, if so."""
         if self._path is None or not self._path.exists():
-            return {"lines": [], "first": True, "holds": True, "broken": ""}
+            return [], True, ""
         report = self._read_whole()
         lines = [line.decode() for line in self._path.read_bytes().split(b"\n") if line]
         kept = lines[-max(1, min(count, TAIL_MAX)) :]
         while kept and sum(map(len, kept)) > TAIL_BYTES_MAX:
             kept = kept[len(kept) // 2 :]
         first = len(kept) == len(lines) and not self._path.with_name("audit.log.1").exists()
-        return {"lines": kept, "first": first, "holds": not report.broken, "broken": report.broken}
+        return kept, first, report.broken

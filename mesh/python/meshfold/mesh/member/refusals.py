@@ -6,7 +6,7 @@ Each refusal is counted for `status` and the metrics, written to the audit log, 
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import Any, Final
+from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.errors import GrantDenied, MeshfoldError, NotLeader, SecurityError
@@ -14,6 +14,7 @@ from meshfold.core.model.registry import Action
 from meshfold.core.ports import Decision, TransportEvent
 from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.protocol.node_queries import Refusal
 from meshfold.mesh.telemetry import Recorder
 from meshfold.security import Identity
 
@@ -57,7 +58,7 @@ class Refusals:
         #: actions denied for lack of a grant: to this node, or by it
         self.denials = 0
         #: the last actions that this node was denied
-        self.recent: deque[dict[str, Any]] = deque(maxlen=RECENT_MAX)
+        self.recent: deque[Refusal] = deque(maxlen=RECENT_MAX)
 
     def reject(self, reason: str, where: str) -> None:
         """Record that a frame was refused."""
@@ -67,7 +68,7 @@ class Refusals:
 
     def denied_to_us(self, route: str, action: str, error: str) -> None:
         """Record that this node was denied an action."""
-        self.recent.append({"node": self._node, "route": route, "action": action, "error": error})
+        self.recent.append(Refusal(self._node, route, action, error))
         self.denials += 1
         self._recorder.denied(action, route, self._node)
 

@@ -55,6 +55,13 @@ class Administration:
         """Return the time of this node, in ms since 1970."""
         return self._runtime.clock.now_ms()
 
+    def note_unsigned_pack(self, pack: str) -> None:
+        """Write to this node's audit log that it uses a pack without a signature. Any thread may call it."""
+        runtime = self._runtime
+        runtime.loop.call_soon_threadsafe(
+            runtime.audit.note, runtime.name, "pack_use", pack, True, "unsigned"
+        )
+
     def require_any_grant(self) -> None:
         """Return if this node holds a grant. Without one, no node answers its queries.
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -99,7 +100,7 @@ class Failover:
         """Return the node's own graph, and then those of its tasks."""
         return [self._runtime.graph, *(term.graph for term in self.terms())]
 
-    def graph(self, task: object) -> Graph:
+    def graph(self, task: str | None) -> Graph:
         """Return the graph of the task `WORK/TASK`, or with None the node's own.
 
         :raises WiringError: if this node does not run the task
@@ -110,11 +111,11 @@ class Failover:
             if term.spec.name.text == task:
                 return term.graph
         raise WiringError(
-            f"{self._runtime.name} does not run the task {str(task)[:100]}",
+            f"{self._runtime.name} does not run the task {task[:100]}",
             fix="`meshfold audit flow` names the tasks and their nodes",
             item="task",
         )
 
-    def figures(self) -> list[dict[str, Any]]:
-        """Return the rows of `Works.figures`."""
-        return self.works.figures() if "works" in vars(self) else []
+    def task_rows(self) -> list[TaskRow]:
+        """Return a row for each task that this node runs."""
+        return self.works.task_rows() if "works" in vars(self) else []

@@ -7,120 +7,72 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
-import msgspec
-
-from meshfold.core import Address, Event, Graph, Route
-from meshfold.core.model.registry import Action
-from meshfold.core.query import COMMANDS
+from meshfold.core import Graph
+from meshfold.core.errors import TooLarge, WiringError
+from meshfold.core.query import Answer, Audit, Catalog, Latest, PayloadRow, Request, Trace, Watch, command_of
 from meshfold.core.query.asking import watch as answer_watch
-from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.node.granted_sight import GrantedSight
+from meshfold.mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.transport.broker.jwt import RESPONSE_S
 from meshfold.security import Identity
 
-__all__ = ("GRAPH_COMMANDS", "GrantedSight", "answer_graph_queries")
+__all__ = ("answer_graph_queries",)
 
-#: Commands that `handlers.py` answers for the mesh.
-_MESH_COMMANDS: Final = ("audit", "catalog", "latest", "trace")
-GRAPH_COMMANDS: Final = tuple(name for name in COMMANDS if name not in _MESH_COMMANDS)
+#: Commands for which the mesh has calls of its own, whose answers are checked against the grants of their sender.
+_OWN_CALLS: Final[dict[type, str]] = {Audit: "AUDIT", Catalog: "ROWS", Latest: "LATEST", Trace: "WHY"}
 #: The longest watch. The answer must leave before the server stops to let it through.
 WATCH_S_MAX: Final = RESPONSE_S - 10.0
 
 
-class GrantedSight:
-    """What a member of the mesh may see of this node's graph. The node itself sees everything. Implements `Sight`."""
+def answer_graph_queries(
+    runtime: Runtime, responder: Responder, graph_of: Callable[[str | None], Graph]
+) -> None:
+    """Answer `GRAPH` from now on.
 
-    def __init__(self, runtime: Runtime, sender: Identity) -> None:
-        self._runtime = runtime
-        self._book = runtime.book
-        self._sender = sender
-        self._own = runtime.is_ours(sender)
-
-    def _needed(self, action: Action, address: Address) -> list[Address]:
-        """The routes on which the sender needs the action. Events of another site are granted by their mirror."""
-        if self._own:
-            return []
-        mirrors = self._runtime.mirrors.get(address.text, ())
-        # The end of a link asks for the site that this metadata came from.
-        theirs = self._sender.name if action is Action.META_READ else None
-        return [address, *(one for one in mirrors if one.owner != theirs)]
-
-    def sees(self, action: Action, address: Address) -> bool:
-        """Whether a grant of the sender allows it now. What is left out of a list is not logged as refused."""
-        return all(
-            self._book.probe(self._sender.tag, action, one).allowed for one in self._needed(action, address)
-        )
-
-    def require(self, action: Action, r: Route[Any]) -> None:
-        """Return if a grant of the sender allows the action on a route.
-
-        :raises GrantDenied: if none does
-        """
-        self.require_address(action, r.addr)
-
-    def require_address(self, action: Action, address: Address) -> None:
-        """As `require`."""
-        for one in self._needed(action, address):
-            self._book.require(self._sender.tag, action, one)
-
-    def opens(self, event: Event[Any]) -> bool:
-        """Whether a grant of the sender opens an event. The event is taken off the budget of the grant.
-
-        :raises FrameRejected: with reason `limit` if the budget is spent
-        """
-        for address in self._needed(Action.PAYLOAD_OPEN, event.route.addr):
-            since_ms = self._book.opens_since(self._sender.tag, Action.PAYLOAD_OPEN, address)
-            if event.ingest_time < since_ms * 1_000_000:
-                return False
-            decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
-            size_bytes = len(event.payload or b"")
-            now_ns = self._runtime.clock.mono_ns()
-            self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
-        return True
-
-    def require_any(self, action: Action) -> None:
-        """Return if a grant of the sender has the action on any route.
-
-        :raises GrantDenied: if none does
-        """
-        if not self._own:
-            require_action(self._book, self._sender, action, f"{action.name} here")
-
-
-def answer_graph_queries(runtime: Runtime, responder: Responder, graph_of: Callable[[object], Graph]) -> None:
-    """Answer every graph command from now on: with `rows`, and `next` if another page follows.
-
-    :param graph_of: returns the graph that the argument `task` names
+    :param graph_of: returns the graph of a task, or with None that of the node
     """
 
-    async def answer(name: str, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        graph = graph_of(args.get("task"))
+    async def answer(sender: Identity, asked: AskGraph) -> Answer:
+        command = command_of(asked.command, dict(asked.fields))
+        if type(command) in _OWN_CALLS:
+            raise WiringError(
+                f"a node does not answer `{asked.command}` about its graph",
+                fix=f"use the call {_OWN_CALLS[type(command)]}",
+                item="command",
+            )
+        graph = graph_of(asked.task)
         sight = GrantedSight(runtime, sender)
-        fields = _plain(args)
-        if name == "watch":
-            del fields["after"]
+        if isinstance(command, Watch):
             # In the loop: a watch waits, so many of them would use up the threads.
-            found = await answer_watch(graph, sight, fields.pop("limit"), fields, WATCH_S_MAX)
-        else:
-            # In a thread, so that a long answer does not delay the bridges.
-            found = await asyncio.to_thread(graph.query, name, sight=sight, **fields)
-        return dict(msgspec.to_builtins(found))
+            return await answer_watch(
+                graph, sight, Request(command, asked.limit, "", asked.deadline_ms), WATCH_S_MAX
+            )
+        # In a thread, so that a long answer does not delay the bridges.
+        page = await asyncio.to_thread(
+            graph.query,
+            command,
+            limit=asked.limit,
+            after=asked.after,
+            sight=sight,
+            deadline_ms=asked.deadline_ms,
+        )
+        _refuse_large_payloads(page)
+        return page
 
-    for name in GRAPH_COMMANDS:
-        responder.answers(name, partial(answer, name))
+    responder.serve(GRAPH, answer)
 
 
-def _plain(args: dict[str, Any]) -> dict[str, Any]:
-    """Convert the arguments for `Graph.query`, which checks them."""
-    taken = dict(args)
-    for name in ("command", "sight", "task"):
-        taken.pop(name, None)
-    taken["limit"] = int(taken.get("limit", 100))
-    taken["after"] = str(taken.get("after", ""))
-    if "deadline_ms" in taken:
-        taken["deadline_ms"] = int(taken["deadline_ms"])
-    return taken
+def _refuse_large_payloads(page: Answer) -> None:
+    """Do so before the work of encoding one that cannot be sent."""
+    for row in page.rows:
+        if isinstance(row, PayloadRow) and len(row.payload) > VALUE_BYTES_MAX:
+            raise TooLarge(
+                f"the payload has {len(row.payload)} bytes, and an answer takes {VALUE_BYTES_MAX}",
+                fix="read the route",
+                item=row.event,
+            )

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 from meshfold._native import end_in_child
 from meshfold.consensus import LEASE_S, Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
-from meshfold.core.concurrency.tasks import all_of, end_jobs
-from meshfold.core.errors import ConfigError, MeshfoldError, TransportTimeout, WiringError
+from meshfold.core.concurrency.tasks import end_jobs
+from meshfold.core.errors import ConfigError, TransportTimeout, WiringError
+from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import CONTRACTS
 from meshfold.mesh.base.forks import check_process, register_after_fork
@@ -30,15 +31,18 @@ from meshfold.mesh.member.enrolment import Enrolment, MemberFolder, enrol_locall
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.failover import STATE_BYTES
+from meshfold.mesh.node.inspector import Inspector
 from meshfold.mesh.node.recording import Recording, Replayed, begin_recording, replay_file
 from meshfold.mesh.node.session import Session
-from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT, untyped
-from meshfold.mesh.protocol.flow_totals import backlogs_of
+from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold.mesh.protocol.flow_totals import FlowAudit
+from meshfold.mesh.protocol.lineage import Cause
+from meshfold.mesh.protocol.report import Report
+from meshfold.mesh.protocol.route_rows import SECTIONS
 from meshfold.mesh.rpc.control_log import NodeLog
 from meshfold.mesh.rpc.election import Election
 from meshfold.mesh.rpc.write_client import WriteAnswer
 from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.security import Identity
 
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor
@@ -197,9 +201,15 @@ class Node:
         """The running parts, for the tools of this package."""
         return self._running()
 
-    def vitals(self) -> dict[str, Any] | None:
-        """The figures of this node for metrics and health. None if it is not connected. Call it in the node's event loop."""
-        return self._session.metrics.document() if self._session is not None else None
+    def report(self, *sections: str) -> Reply[Report]:
+        """The state of this node, from which its health pages and metrics are made. It asks no other node.
+
+        :param sections: the lists of `Report.rows` to fill: `routes`, `flow`, `queues`, `bridges` or `outboxes`
+        :raises WiringError: if the node is not connected, or a section is unknown
+        """
+        for section in sections:
+            check_choice("section", section, SECTIONS)
+        return self._reply(self._running().reporter.own(sections))
 
     def members(self) -> list[Member]:
         """The members whose heartbeats this node receives, by name: voters and contacts.
@@ -556,8 +566,14 @@ class Node:
     ) -> Reply[AnswerT]: ...
     @overload
     def query(
-        self, call: str, /, *, node: str | None = None, timeout: float = 5.0, **args: Any
-    ) -> Reply[dict[str, Any]]: ...
+        self,
+        call: str,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+        **fields: str | int | None,
+    ) -> Reply[Any]: ...
     def query(
         self,
         call: Any,
@@ -566,19 +582,24 @@ class Node:
         *,
         node: str | None = None,
         timeout: float | None = None,
-        **args: Any,
+        **fields: str | int | None,
     ) -> Reply[Any]:
         """Send a request to one node, and return its answer. The calls are declared in `meshfold.mesh.protocol`.
 
+        A name may stand for call and request: `status`, which returns a `Report`, or a command of `Graph.query` with its fields.
+
         :param node: its name; without it the voters answer their calls, and this node answers the others
         :param timeout: seconds for each node that is asked; default: that of the call
+        :raises WiringError: for an unknown name or field
         :raises ConfigError: if there is no such node, or it does not know the call
         :raises TransportTimeout: if the node does not answer
         :raises NoQuorum: if no majority of the voters answers
         :raises MeshfoldError: the error that the node answered with
         """
         if isinstance(call, str):
-            return self._reply(self._query(call, node, timeout or 5.0, args))
+            from meshfold.mesh.protocol.named_queries import named_query
+
+            call, request = named_query(call, fields)
         return self._reply(self._query_one(call, request, node, timeout))
 
     def query_all(
@@ -588,7 +609,7 @@ class Node:
 
         :param timeout: seconds for each node; default: that of the call
         """
-        return self._reply(self._query_all(call, request, timeout))
+        return self._reply(self.inspector.ask_all(call, request, timeout))
 
     @property
     def admin(self) -> Administration:
@@ -606,105 +627,36 @@ class Node:
             lambda name: session.failover.queues.host_of(name),
         )
 
-    def why(self, event_id: str) -> Reply[dict[str, Any]]:
-        """The causes of an event on all nodes and linked sites, as a tree of event, route, node, operator, taints and causes.
+    @property
+    def inspector(self) -> Inspector:
+        """Asks the other nodes for their reports and rows, for commands and the console.
+
+        :raises WiringError: if the node is not connected
+        """
+        return self._running().inspector
+
+    def why(self, event_id: str) -> Reply[Cause]:
+        """The causes of an event on all nodes and linked sites, as a tree.
 
         If `known` is false, no node that answered remembers the event, and `silent` has the nodes that did not answer.
 
         :raises WiringError: if `event_id` is not an event id
         """
-        return self._reply(self._why(event_id))
+        return self._reply(self.inspector.why(event_id))
 
-    def audit_flow(self, *, values: bool = False) -> Reply[dict[str, Any]]:
-        """The accounting of every route at every reader: `routes[]` with `offered = delivered + dropped + pending`, and
-        `unexplained`, the number of events for which this does not hold.
-
-        `refetched` counts the dropped events that a live reader got later, as latest values.
-        For a reader of the store, `behind_s` is the age in seconds of its next event. `behind_unknown` is true while the store is silent.
-        `local[]` has the readers inside the nodes that have dropped events or have a backlog, summed by route and `kind`, with the `depth`
-        of their queues. `outboxes[]` has the producers with a backlog of `batches` that are not stored yet.
+    def audit_flow(self, *, values: bool = False) -> Reply[FlowAudit]:
+        """The accounting of every route at every other node that reads it: `offered = delivered + dropped + pending`.
 
         :param values: add the latest value of each route that this node may open, as a short text in `latest`
         """
-        return self._reply(self._audit_flow(values))
-
-    async def _why(self, event_id: str) -> dict[str, Any]:
-        handlers = self._running().handlers
-        return await handlers.producers.complete(await self._why_here(event_id), handlers.causes)
-
-    async def _why_here(self, event_id: str) -> dict[str, Any]:
-        found = await self._running().handlers.causes(event_id)
-        if found["known"]:
-            return found
-        everyone = await self._query("why", None, 5.0, {"event": event_id})
-        for document in everyone["answers"].values():
-            if document.get("known"):
-                return dict(document)
-        return {**found, "silent": everyone["silent"]}
-
-    async def _audit_flow(self, values: bool) -> dict[str, Any]:
-        everyone = await self._query("flow", None, 5.0, {"values": values})
-        # The reader is the node that answered, whatever the row says.
-        answers = everyone["answers"]
-        rows, local = (
-            sorted(
-                (row | {"reader": reader} for reader in answers for row in answers[reader].get(name, ())),
-                key=lambda row: (row["route"], row["reader"]),
-            )
-            for name in ("routes", "local")
-        )
-        return {
-            "routes": rows,
-            "local": local,
-            "outboxes": backlogs_of(answers),
-            "unexplained": sum(abs(row["unexplained"]) for row in rows),
-            "silent": everyone["silent"],
-        }
-
-    async def _query(
-        self, command: str, node: str | None, timeout_s: float, args: dict[str, Any]
-    ) -> dict[str, Any]:
-        if node is not None:
-            return await self._query_one(untyped(command), args, node, timeout_s)
-        everyone = await self._query_all(untyped(command), args, timeout_s)
-        return {"answers": everyone.answers, "silent": list(everyone.silent)}
+        return self._reply(self.inspector.audit_flow(values=values))
 
     async def _query_one(
         self, call: Call[RequestT, AnswerT], request: RequestT, node: str | None, timeout_s: float | None
     ) -> AnswerT:
-        session = self._running()
         if node is None and call.answered_by != "node":
-            return await session.voter_client.ask(call, request, timeout_s)
-        if node is None or (node == self._name and not self._quiet):
-            return await session.responder.answer_self(call, request)
-        identity = next((voter for voter in session.runtime.voters if voter.name == node), None)
-        identity = identity or await session.discovery.find(name=node)
-        if identity is None:
-            names = ", ".join(sorted(member.name for member in (await session.discovery.everyone()).living))
-            raise ConfigError(f"no node named {node!r} in this mesh", fix=f"here are: {names}", item=node)
-        return await session.requester.ask(identity, call, request, timeout_s)
-
-    async def _query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None
-    ) -> Answers[AnswerT]:
-        session = self._running()
-        runtime = session.runtime
-        everyone = await session.discovery.everyone()
-        recipients = {member.tag: member for member in (*runtime.voters, *everyone.living)}
-        if not self._quiet:
-            recipients.pop(runtime.identity.tag, None)
-        answers: dict[str, AnswerT] = {}
-        asked = {member.name for member in recipients.values()}
-        silent = [f"{name}: it fell silent" for name in everyone.silent if name not in asked]
-
-        async def ask(identity: Identity) -> None:
-            try:
-                answers[identity.name] = await session.requester.ask(identity, call, request, timeout_s)
-            except MeshfoldError as error:
-                silent.append(f"{identity.name}: {error}")
-
-        await all_of(map(ask, recipients.values()))
-        return Answers({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
+            return await self._running().voter_client.ask(call, request, timeout_s)
+        return await self.inspector.ask(node, call, request, timeout_s)
 
     def after_fork_in_child(self) -> None:
         """Disable the graph, because the child has no thread that runs it."""
@@ -754,14 +706,14 @@ class Node:
         return self
 
     def _serve_health(self, loop: asyncio.AbstractEventLoop) -> None:
-        async def found() -> dict[str, dict[str, Any] | None]:
-            return {self._name: self.vitals()}
+        async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
+            return {self._name: None if self._session is None else await self._session.reporter.own(sections)}
 
         if self._health_listen is not None:
             # Imported here, because the HTTP server and the metrics take 2 MiB.
             from meshfold.mesh.telemetry.health_pages import HealthSource, share_health
 
-            source = HealthSource(loop, found, lambda: self._started)
+            source = HealthSource(loop, reports, lambda: self._started)
             self._leave_health = share_health(self._health_listen, source)
 
     async def _end(self, kind: type[BaseException] | None) -> None:

@@ -1,19 +1,23 @@
-"""`Producers`: asks the producer of an event for its causes, in this mesh or through the links to other sites."""
+"""`Producers`: finds the causes of an event, by asking their producers, in this mesh or through the links to other sites."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
+
+from msgspec import structs
 
 from meshfold.core import parse_event_id
 from meshfold.core.concurrency.tasks import Subtasks
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.lineage_walk import LineageWalk
 from meshfold.mesh.presence.discovery import Discovery
-from meshfold.mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX
+from meshfold.mesh.protocol.call import Call
+from meshfold.mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, SITE_WHY, WHY, AskWhy, Cause
 from meshfold.mesh.protocol.site_names import LINK_PREFIX
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
@@ -27,18 +31,27 @@ LEVEL_S: Final = 0.2
 #: Seconds for all queries about one event to other sites.
 SITES_S: Final = 10.0
 
-Tree = dict[str, Any]
-
 
 class Producers:
     """The queries of a node about causes."""
 
-    def __init__(self, runtime: Runtime, requester: Requester, discovery: Discovery) -> None:
+    def __init__(
+        self, runtime: Runtime, requester: Requester, discovery: Discovery, failover: Failover
+    ) -> None:
         self._runtime = runtime
         self._requester = requester
         self._discovery = discovery
+        self._failover = failover
 
-    async def ask(self, producer: bytes, event: str, depth: int) -> Tree | None:
+    async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
+        """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
+        runtime = self._runtime
+        tasks = {term.spec.name.text: term.graph for term in self._failover.terms()}
+        return await LineageWalk(runtime.graph, tasks, runtime.directory.name_of, self._ask_producer).walk(
+            event, depth
+        )
+
+    async def _ask_producer(self, producer: bytes, event: str, depth: int) -> Cause | None:
         """Return the part of the tree that a producer of this mesh has, or None if it does not run or knows nothing.
 
         :raises MeshfoldError: if it does not answer
@@ -51,63 +64,73 @@ class Producers:
             identity = await self._discovery.find_runner(producer)
         if identity is None or self._runtime.is_ours(identity):
             return None
-        return await self._ask(identity, "why", event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+        return await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
 
     async def _ask(
-        self, node: Identity, command: str, event: str, depth: int, timeout_s: float
-    ) -> Tree | None:
-        answer = await self._requester.ask(node, command, {"event": event, "depth": depth}, timeout_s)
+        self, node: Identity, call: Call[AskWhy, Cause], event: str, depth: int, timeout_s: float
+    ) -> Cause | None:
+        answer = await self._requester.ask(node, call, AskWhy(event, depth), timeout_s)
         # A producer that no longer retains the event still knows its route.
-        return answer if answer["known"] or answer["route"] else None
+        return answer if answer.known or answer.route else None
 
-    async def complete(
-        self, tree: Tree, causes: Callable[[str, int], Awaitable[Tree]], depth: int = DEPTH_MAX
-    ) -> Tree:
-        """Fill in what other sites know of the unknown events in a tree. Only the node that began a query waits for them.
+    async def complete(self, tree: Cause, depth: int = DEPTH_MAX) -> Cause:
+        """Return a tree with what other sites know of its unknown events. Only the node that began a query waits for them.
 
         Also mark the events whose producer is silent.
-
-        :param causes: walks this mesh, where the causes return to it
         """
         waiting = deque(_unknown_in(tree, depth))
         if not waiting:
             return tree
+        # By the identity of the leaf: an answer may name the same event again.
+        grafts: dict[int, Cause] = {}
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SITES_S):
                 everyone = await self._discovery.everyone()
                 for leaf, _ in waiting:
-                    if leaf["node"] in everyone.silent:
-                        leaf.setdefault("silent", [f"{leaf['node']}: it fell silent"])
+                    if leaf.node in everyone.silent and not leaf.silent:
+                        grafts[id(leaf)] = structs.replace(leaf, silent=[f"{leaf.node}: it fell silent"])
                 links = [
-                    one
-                    for one in everyone.living
-                    if one.name.startswith(LINK_PREFIX) and not self._runtime.is_ours(one)
+                    member
+                    for member in everyone.living
+                    if member.name.startswith(LINK_PREFIX) and not self._runtime.is_ours(member)
                 ]
                 for _ in range(EVENTS_MAX):
                     if not (waiting and links):
                         break
                     leaf, left = waiting.popleft()
-                    producer = parse_event_id(leaf["event"])[0]
-                    if producer == self._runtime.identity.tag or self._runtime.directory.lookup(producer):
-                        leaf.update(await causes(leaf["event"], left))
-                    else:
-                        leaf.update(await self._ask_sites(links, leaf["event"], left))
-                    waiting.extend(_unknown_in(leaf, left) if leaf["known"] else ())
-        return tree
+                    answer = await self._ask_again(links, leaf.event, left)
+                    if answer is not None:
+                        silent = answer.silent or grafts.get(id(leaf), leaf).silent
+                        grafts[id(leaf)] = structs.replace(answer, silent=[] if answer.known else silent)
+                        waiting.extend(_unknown_in(answer, left) if answer.known else ())
+        return _grafted(tree, grafts)
 
-    async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Tree:
+    async def _ask_again(self, links: list[Identity], event: str, depth: int) -> Cause | None:
+        """The causes may have returned to this mesh."""
+        producer = parse_event_id(event)[0]
+        if producer == self._runtime.identity.tag or self._runtime.directory.lookup(producer):
+            return await self.causes(event, depth)
+        return await self._ask_sites(links, event, depth)
+
+    async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Cause | None:
         async with Subtasks() as subtasks:
-            tasks = [subtasks.start(self._ask(link, "site_why", event, depth, SITES_S)) for link in links]
+            tasks = [subtasks.start(self._ask(link, SITE_WHY, event, depth, SITES_S)) for link in links]
             for answer in asyncio.as_completed(tasks):
                 with contextlib.suppress(MeshfoldError):
                     if (tree := await answer) is not None:
                         return tree
-        return {}
+        return None
 
 
-def _unknown_in(tree: Tree, depth: int) -> list[tuple[Tree, int]]:
+def _unknown_in(tree: Cause, depth: int) -> list[tuple[Cause, int]]:
     """Return the unknown events, each with the depth that is left below it."""
     if depth <= 0:
         return []
-    below = [one for cause in tree["causes"] for one in _unknown_in(cause, depth - 1)]
-    return below if tree["known"] else [(tree, depth)]
+    below = [leaf for cause in tree.causes for leaf in _unknown_in(cause, depth - 1)]
+    return below if tree.known else [(tree, depth)]
+
+
+def _grafted(tree: Cause, grafts: dict[int, Cause]) -> Cause:
+    """Return a tree in which leaves are replaced."""
+    tree = grafts.get(id(tree), tree)
+    return structs.replace(tree, causes=[_grafted(cause, grafts) for cause in tree.causes])

@@ -11,7 +11,7 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope, error_text
@@ -33,7 +33,10 @@ from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
 from meshfold.mesh.node.handlers import NodeHandlers
-from meshfold.mesh.node.metrics_snapshot import MetricsSnapshot
+from meshfold.mesh.node.inspector import Inspector
+from meshfold.mesh.node.producers import Producers
+from meshfold.mesh.node.reporter import Reporter
+from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.node.span_attributes import span_attributes
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.credentials import Credentials
@@ -42,6 +45,8 @@ from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.presence.key_relay import KeyRelay
 from meshfold.mesh.presence.voter_watch import VoterWatch
+from meshfold.mesh.protocol.report import REPORT
+from meshfold.mesh.protocol.route_rows import ROWS, OutboxRow
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
@@ -127,7 +132,7 @@ class Session:
         self.heartbeats = Heartbeats(
             runtime, stages.presence.child("heartbeats"), responder, bridges, contacts, voter.status
         )
-        receiver = self.heartbeat_receiver = HeartbeatReceiver(
+        self.heartbeat_receiver = HeartbeatReceiver(
             runtime,
             stages.presence.child("receiver"),
             bridges,
@@ -150,8 +155,7 @@ class Session:
             lambda: self.durable,
         )
         bridges.on_producer_ended = self.failover.producer_ended
-        self.metrics = MetricsSnapshot(runtime, bridges, receiver, voter, self.failover, self._outboxes)
-        self.handlers = self._answer_queries()
+        self._answer_queries()
 
     def _create_live_parts(self) -> None:
         """They end in reverse order, so the bridges are flushed when the others have delivered what they still had."""
@@ -185,27 +189,32 @@ class Session:
             runtime, bridge_scope, bridges, self.policy_sync, voters, retained, self.contacts, self.discovery
         )
 
-    def _answer_queries(self) -> NodeHandlers:
+    def _answer_queries(self) -> None:
         runtime = self.runtime
         responder = self.responder
         bridges = self.bridges
-        handlers = NodeHandlers(
+        receiver = self.heartbeat_receiver
+        tables = RouteTables(runtime, bridges, receiver, self.failover, self._outboxes)
+        self.reporter = Reporter(
             runtime,
-            self.requester,
-            responder,
+            tables,
             bridges,
-            self.heartbeat_receiver,
-            self.discovery,
+            self.heartbeats,
+            receiver,
             self.clock_check,
             self.voter,
-            self.metrics,
             self.failover,
             self.electorate,
-            lambda: max(self.heartbeats.delays_ms),
+        )
+        responder.serve(REPORT, self.reporter.report)
+        responder.serve(ROWS, tables.page)
+        producers = Producers(runtime, self.requester, self.discovery, self.failover)
+        NodeHandlers(runtime, responder, bridges, self.failover, producers)
+        self.inspector = Inspector(
+            runtime, self.requester, responder, self.discovery, self.clock_check, producers
         )
         answer_graph_queries(runtime, responder, self.failover.graph)
         PayloadServer(runtime, responder, self.policy_sync, bridges.shared, self.bridge_factory.in_grace)
-        return handlers
 
     def _payload_client(self) -> PayloadClient:
         return PayloadClient(
@@ -232,10 +241,17 @@ class Session:
         """Return the parts that links between sites need."""
         from meshfold.mesh.sites.parts import Parts
 
-        return Parts(self.runtime, self.policy_sync, self.voter_client, self.responder, self.durable)
+        return Parts(
+            self.runtime,
+            self.policy_sync,
+            self.voter_client,
+            self.responder,
+            self.durable,
+            self.reporter.show_link,
+        )
 
-    def _outboxes(self) -> list[dict[str, Any]]:
-        return self.durable.figures() if "durable" in vars(self) else []
+    def _outboxes(self) -> list[OutboxRow]:
+        return self.durable.outbox_rows() if "durable" in vars(self) else []
 
     async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
         """Connect and take part. After an error, `close` ends what was started.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from meshfold.core import Event, event_document
+from meshfold.core import Event
 from meshfold.core.errors import MeshfoldError
 
 __all__ = ("short_event", "short_value")
@@ -12,6 +12,8 @@ __all__ = ("short_event", "short_value")
 CHARS_MAX: Final = 80
 #: Items of a list or fields of an object that are shown.
 ITEMS_MAX: Final = 6
+#: A larger payload is not decoded: a table may have thousands of routes.
+PAYLOAD_BYTES_MAX: Final = 16 * 1024
 
 
 def short_value(value: Any) -> str:
@@ -20,9 +22,14 @@ def short_value(value: Any) -> str:
 
 
 def short_event(event: Event[Any] | None) -> str:
-    """Return the value of an event as text. Empty without an event, or if its payload is not here."""
+    """Return the value of an event as text, or its size if it is large. Empty without an event, or if its payload is not here."""
+    if event is None:
+        return ""
+    size_bytes = len(event.payload or b"")
+    if size_bytes > PAYLOAD_BYTES_MAX:
+        return f"({size_bytes} bytes)"
     try:
-        return short_value(event_document(event)["value"]) if event is not None else ""
+        return short_value(event.route.schema.plain(event.value))
     except MeshfoldError:
         return ""
 

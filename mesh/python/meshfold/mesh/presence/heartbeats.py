@@ -11,7 +11,7 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from msgspec import structs
 
@@ -25,6 +25,7 @@ from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, StreamWriter
 from meshfold.mesh.protocol.contacts import HEARTBEAT, Follow, Followed
+from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.sealed_messages import introduce
@@ -52,7 +53,7 @@ class Heartbeats:
         responder: Responder,
         bridges: Bridges,
         contacts: Contacts,
-        groups: Callable[[], list[dict[str, Any]]],
+        groups: Callable[[], list[GroupRow]],
     ) -> None:
         self._runtime = runtime
         self._scope = scope

@@ -7,7 +7,7 @@ that changes the mesh is refused if it has an unknown field: the field might hav
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
-from typing import Annotated, Any, Final, Generic, Literal, TypeVar, get_origin
+from typing import Annotated, Final, Generic, Literal, TypeVar, get_origin
 
 import msgspec
 
@@ -23,7 +23,6 @@ __all__ = (
     "Nothing",
     "Record",
     "RequestT",
-    "untyped",
 )
 
 RequestT = TypeVar("RequestT")
@@ -73,7 +72,7 @@ class Call(Generic[RequestT, AnswerT]):
     about_routes: bool = False
 
     def __post_init__(self) -> None:
-        if self.request is not dict and _refuses_unknown_fields(self.request) != self.changes_mesh:
+        if _refuses_unknown_fields(self.request) != self.changes_mesh:
             base = "ChangeRequest" if self.changes_mesh else "Record"
             raise TypeError(f"the request of `{self.name}` must be a {base}")
         if _refuses_unknown_fields(self.answer):
@@ -115,8 +114,3 @@ class Answers(Generic[AnswerT]):
 def _refuses_unknown_fields(kind: type) -> bool:
     struct: type = get_origin(kind) or kind
     return issubclass(struct, msgspec.Struct) and struct.__struct_config__.forbid_unknown_fields
-
-
-def untyped(command: str) -> Call[dict[str, Any], dict[str, Any]]:
-    """A command that is not declared yet. This goes when the last one is, with every overload that takes a `str`."""
-    return Call(command, dict, dict, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False)

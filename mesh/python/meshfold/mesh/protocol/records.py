@@ -11,6 +11,7 @@ import msgspec
 
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.mesh.protocol.call import Count
+from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.paging import Page, RouteName
 from meshfold.mesh.protocol.remote_errors import ErrorRecord
 
@@ -87,7 +88,7 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     routes: Page[Checkpoint]
     #: routes that it uses, as `FORM ADDRESS`: `m` metadata, `d` whole events, `w` write requests
     reads: Page[RouteName]
-    groups: list[dict[str, Any]] = []
+    groups: list[GroupRow] = []
     #: start record of this incarnation (SR1); empty if the node keeps no state on disk
     start: bytes = b""
     #: record of the newest wrapping key (WR1); empty until the first key is replaced

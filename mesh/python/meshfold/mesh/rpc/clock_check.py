@@ -19,6 +19,7 @@ from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.discovery import CLOCK, ClockReading
+from meshfold.mesh.protocol.problem import Kind, Problem
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.security import CLOCK_MS_MAX, Identity
@@ -173,13 +174,18 @@ class ClockCheck:
         offset_ms = self.offset_ms
         return offset_ms is not None and abs(offset_ms) < WARN_MS
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """What is wrong with our clock. If it is right: whose heartbeats are refused because of their clock."""
         if ours := self.problem():
-            return [ours]
+            return [Problem(Kind.CLOCK, self._name, "", ours)]
         return [
-            f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"
-            " until then what it publishes is refused"
+            Problem(
+                Kind.CLOCK,
+                other.name,
+                "",
+                f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"
+                " until then what it publishes is refused",
+            )
             for other in self._differing.values()
         ]
 

@@ -13,7 +13,7 @@ A recipient that replaced its wrapping key cannot open a message to the old one.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Any, Final, overload
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from msgspec import Raw, structs
@@ -21,7 +21,7 @@ from msgspec import Raw, structs
 from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.core.model.registry import FrameKind
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
 from meshfold.mesh.rpc.answer_checks import check_answer
 from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
@@ -53,7 +53,6 @@ class Requester:
         #: the grants with which the last write request on a channel succeeded
         self._shown: WeakKeyDictionary[Channel, list[bytes]] = WeakKeyDictionary()
 
-    @overload
     async def ask(
         self,
         recipient: Identity,
@@ -62,26 +61,7 @@ class Requester:
         timeout_s: float | None = None,
         *,
         as_voter: bool = False,
-    ) -> AnswerT: ...
-    @overload
-    async def ask(
-        self,
-        recipient: Identity,
-        call: str,
-        request: dict[str, Any],
-        timeout_s: float,
-        *,
-        as_voter: bool = False,
-    ) -> dict[str, Any]: ...
-    async def ask(
-        self,
-        recipient: Identity,
-        call: Any,
-        request: Any,
-        timeout_s: float | None = None,
-        *,
-        as_voter: bool = False,
-    ) -> Any:
+    ) -> AnswerT:
         """Send a request to a node, once, and return its answer. Raises as `send`.
 
         The answer contains only what the recipient may know (`answer_checks`).
@@ -89,7 +69,6 @@ class Requester:
         :param timeout_s: default: that of the call
         :param as_voter: use the subject on which the node answers only while it is a voter, and which every login allows
         """
-        call = untyped(call) if isinstance(call, str) else call
         runtime = self._runtime
         query = Query(call.name, embed(request), [grant.raw for grant in runtime.grants.values()])
         subjects = runtime.subjects
@@ -98,10 +77,7 @@ class Requester:
         document = await self.send(
             recipient, query, subject, call.timeout_s if timeout_s is None else timeout_s
         )
-        answer = call.decode_answer(document, recipient.name)
-        if isinstance(answer, dict):
-            return check_answer(call.name, answer, recipient, runtime.book)
-        return answer
+        return check_answer(call.decode_answer(document, recipient.name), recipient, runtime.book)
 
     async def send(self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float) -> Raw:
         """Send a request to a node and return the document of its answer.

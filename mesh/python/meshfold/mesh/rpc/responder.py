@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, Protocol, overload
+from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Subscribed
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import AnswerT, Call, RequestT, untyped
+from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.records import Answer, Query, embed
-from meshfold.mesh.rpc.answer_checks import ABOUT_ROUTES
 from meshfold.mesh.rpc.request_listener import RequestListener
 from meshfold.security import Identity
 
-__all__ = ("Handler", "Handlers", "Responder")
+__all__ = ("Handlers", "Responder")
 
-#: Takes (sender, args) and returns the answer's document. A `MeshfoldError` is raised at the sender.
-Handler = Callable[[Identity, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 #: Queries that a node works on at once: of all nodes, and of one. Further ones are refused, counted as `limit`.
 QUERIES_MAX: Final = 256
@@ -28,10 +25,6 @@ QUERIES_EACH_MAX: Final = 64
 
 class Handlers(Protocol):
     """Where handlers of queries are registered."""
-
-    def answers(self, command: str, handler: Handler) -> None:
-        """Answer a command with this handler from now on."""
-        ...
 
     def serve(
         self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
@@ -67,24 +60,15 @@ class Responder:
         """Answer a call with `handler(sender, request)` from now on. A `MeshfoldError` that it raises is raised at the sender."""
         self._served[call.name] = _Served(call, handler)
 
-    def answers(self, command: str, handler: Handler) -> None:
-        """Answer a command that is not declared yet."""
-        self.serve(untyped(command), handler)
-
-    @overload
-    async def answer_self(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT: ...
-    @overload
-    async def answer_self(self, call: str, request: dict[str, Any]) -> dict[str, Any]: ...
-    async def answer_self(self, call: Any, request: Any) -> Any:
+    async def answer_self(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
         """Answer a request of this node itself, without the broker. It is checked like that of any other node.
 
         :raises ConfigError: if this node does not serve the call
         """
-        call = untyped(call) if isinstance(call, str) else call
         served = self._find(call.name)
-        answer = await served.handler(self._runtime.identity, served.call.decode_request(embed(request)))
-        if served.call.answer is not call.answer:
-            return call.decode_answer(embed(answer), self._runtime.name)
+        answer: AnswerT = await served.handler(
+            self._runtime.identity, served.call.decode_request(embed(request))
+        )
         return answer
 
     def _find(self, name: str) -> _Served:
@@ -121,6 +105,6 @@ class Responder:
             refusals.on_query(sender, query.command if query.command in self._served else "?", error)
             raise
         refusals.on_query(sender, query.command, None)
-        if served.call.about_routes or query.command in ABOUT_ROUTES:
+        if served.call.about_routes:
             return Answer(embed(answer), grants=[grant.raw for grant in self._runtime.grants.values()])
         return Answer(embed(answer))

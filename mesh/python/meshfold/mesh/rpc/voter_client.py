@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final, overload
+from typing import Final
 
 from meshfold.core.errors import (
     MeshfoldError,
@@ -14,7 +14,7 @@ from meshfold.core.errors import (
 )
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.voter_list_sync import VoterListSync
-from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT, untyped
+from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.credentials import CHALLENGE
 from meshfold.mesh.protocol.elections import GROUP_LEADER, GroupName
 from meshfold.mesh.protocol.subjects import GROUP
@@ -88,21 +88,13 @@ class VoterClient:
             request = prove(voter, request, answer.challenge)
         return await self._requester.ask(voter, call, request, timeout_s, as_voter=as_voter)
 
-    @overload
     async def ask_once(
         self,
         call: Call[RequestT, AnswerT],
         request: RequestT,
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
-    ) -> AnswerT: ...
-    @overload
-    async def ask_once(
-        self, call: str, request: dict[str, Any], timeout_s: float, prove: Prove[Any] | None = None
-    ) -> dict[str, Any]: ...
-    async def ask_once(
-        self, call: Any, request: Any, timeout_s: float | None = None, prove: Prove[Any] | None = None
-    ) -> Any:
+    ) -> AnswerT:
         """Ask the leader, following redirects. If it does not answer, the next call asks another voter.
 
         :param timeout_s: for each voter that is asked
@@ -112,8 +104,7 @@ class VoterClient:
         :raises NoQuorum: if the voter that was asked has no majority
         :raises MeshfoldError: the error that it answered with
         """
-        call = untyped(call) if isinstance(call, str) else call
-        timeout_s = float(call.timeout_s if timeout_s is None else timeout_s)
+        timeout_s = call.timeout_s if timeout_s is None else timeout_s
         redirects = max(REDIRECTS_MAX, len(self._voters))
         for redirect in range(redirects + 1):
             voter = self._next()
@@ -131,21 +122,13 @@ class VoterClient:
                 raise
         raise AssertionError("the loop returns or raises")
 
-    @overload
     async def ask(
         self,
         call: Call[RequestT, AnswerT],
         request: RequestT,
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
-    ) -> AnswerT: ...
-    @overload
-    async def ask(
-        self, call: str, request: dict[str, Any], timeout_s: float, prove: Prove[Any] | None = None
-    ) -> dict[str, Any]: ...
-    async def ask(
-        self, call: Any, request: Any, timeout_s: float | None = None, prove: Prove[Any] | None = None
-    ) -> Any:
+    ) -> AnswerT:
         """Ask until a voter answers, over elections among them: for `ASK_S_MAX`, and each voter at least once.
 
         If a voter does not answer at once, the next one is asked as well, so the voters may receive a repeatable call twice. Any
@@ -157,8 +140,7 @@ class VoterClient:
         :raises TransportTimeout: if a call that is not repeatable was sent and not answered; it may have been executed
         :raises MeshfoldError: as `ask_once`
         """
-        call = untyped(call) if isinstance(call, str) else call
-        timeout_s = float(call.timeout_s if timeout_s is None else timeout_s)
+        timeout_s = call.timeout_s if timeout_s is None else timeout_s
         if self._has_always_one_voter():
             try:
                 return await self.ask_once(call, request, timeout_s, prove)

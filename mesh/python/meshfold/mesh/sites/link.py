@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
+from msgspec import structs
 
 from meshfold.core import Address, Route, Schema
 from meshfold.core.concurrency.scope import Scope
@@ -27,10 +28,13 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, TransportEvent
-from meshfold.mesh.member.authorization import administers, require_action
+from meshfold.mesh.member.authorization import administers, holds_action
 from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
+from meshfold.mesh.protocol.lineage import SITE_WHY
+from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
 from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, Check, SoughtEntry
+from meshfold.mesh.protocol.traces import TRACE
 from meshfold.mesh.sites.endpoint import Endpoint, Now
 from meshfold.mesh.sites.exporter import Exporter
 from meshfold.mesh.sites.folder import LinkFolder, Settings
@@ -150,23 +154,26 @@ class _Link:
         self._importers: dict[str, Importer] = {}
         self._address = lru_cache(2 * LANES_MAX)(Address.parse)
         self._queries = SiteQueries(node, folder.site, self._post, settings.our_voters)
-        parts.responder.answers("site_why", self._queries.why)
-        parts.responder.answers("trace", self._queries.trace)
-        parts.responder.answers("link", self._status)
+        parts.responder.serve(SITE_WHY, self._queries.why)
+        parts.responder.serve(TRACE, self._queries.trace)
+        parts.show_link(self._report)
         journal.totals.problems.clear()
 
-    async def _status(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `link` as `meshfold link ls` does, with the routes whose metadata the sender may read."""
+    def _report(self, sender: Identity) -> LinkReport | None:
+        """Return what `meshfold link ls` shows, with the routes whose metadata the sender may read."""
         book = self._runtime.book
-        require_action(book, sender, Action.META_READ, "see a link")
-        found = describe(self._site, self._settings, self._journal)
-        found["routes"] = [
+        if self._scope.closing or not holds_action(book, sender, Action.META_READ):
+            return None
+        report = describe(self._site, self._settings, self._journal)
+        routes = [
             row
-            for row in found["routes"]
-            if book.probe(sender.tag, Action.META_READ, self._address(row["mirror"] or row["route"])).allowed
+            for row in report.routes
+            if book.probe(sender.tag, Action.META_READ, self._address(row.mirror or row.route)).allowed
         ]
         # Problems name routes.
-        return found if administers(book, sender) else found | {"problems": {}}
+        return structs.replace(
+            report, routes=routes, problems=report.problems if administers(book, sender) else {}
+        )
 
     def _now(self) -> Now:
         return Now(self._runtime.clock.now_ms(), self._runtime.clock.mono_ms())

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.routes import DurableRoutes
+from meshfold.security import Identity
 
 __all__ = ("LinkNode", "Parts")
 
@@ -25,6 +28,8 @@ class Parts:
     voter_client: VoterClient
     responder: Handlers
     durable: DurableRoutes
+    #: adds a link to the reports of the node; its argument returns what an asker may see
+    show_link: Callable[[Callable[[Identity], LinkReport | None]], None]
 
 
 class _HasParts(Protocol):
@@ -40,7 +45,19 @@ class LinkNode(Protocol):
         ...
 
     def query(
-        self, command: str, /, *, node: str | None = None, timeout: float = 5.0, **args: Any
-    ) -> Awaitable[dict[str, Any]]:
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+    ) -> Awaitable[AnswerT]:
         """See `Node.query`."""
+        ...
+
+    def query_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
+    ) -> Awaitable[Answers[AnswerT]]:
+        """See `Node.query_all`."""
         ...

@@ -10,20 +10,28 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Generator
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+from msgspec import structs
 
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
-from meshfold.mesh.protocol.lineage import DEPTH_MAX, filter_causes, unknown_event
+from meshfold.mesh.protocol.lineage import (
+    DEPTH_MAX,
+    WHY,
+    AskWhy,
+    Cause,
+    check_depth,
+    filter_causes,
+    unknown_event,
+)
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
-from meshfold.mesh.rpc.answer_checks import check_form
+from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, merge_spans
 from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Answer, Ask
 from meshfold.mesh.sites.parts import LinkNode
-from meshfold.mesh.telemetry import merge
 from meshfold.security import Identity
 
 __all__ = ("SiteQueries",)
@@ -106,32 +114,35 @@ class SiteQueries:
         depth = ask.depth - 1
         require_action(runtime.book, runtime.identity, Action.META_READ, "answer queries")
         if ask.command == "why":
-            tree = await self._node.query(
-                "why", node=runtime.name, event=ask.subject, depth=depth, sites=True
-            )
-            return msgspec.json.encode(tree) if tree["route"] else b""
-        args: dict[str, Any] = {"trace" if ask.command == "trace" else "event": ask.subject}
-        everyone = await self._node.query("trace", timeout=NODE_S, depth=depth, **args)
-        found = [one for one in everyone["answers"].values() if one["spans"]]
-        return msgspec.json.encode(found[0] | merge(found[0]["trace_id"], found)) if found else b""
+            tree = await self._node.query(WHY, AskWhy(ask.subject, depth, sites=True))
+            return msgspec.json.encode(tree) if tree.route else b""
+        asked = (
+            AskTrace(ask.subject, depth=depth)
+            if ask.command == "trace"
+            else AskTrace(event=ask.subject, depth=depth)
+        )
+        everyone = await self._node.query_all(TRACE, asked, timeout=NODE_S)
+        traces = [trace for trace in everyone.answers.values() if trace.spans]
+        return msgspec.json.encode(structs.replace(traces[0], spans=merge_spans(traces))) if traces else b""
 
-    async def _document(self, sender: Identity, command: str, subject: object, args: dict[str, Any]) -> Any:
+    async def _pass_on(self, sender: Identity, command: str, subject: str, depth: int) -> bytes:
         require_action(self._runtime.book, sender, Action.META_READ, "ask another site")
-        raw = await self.ask(command, str(subject), args.get("depth", DEPTH_MAX)) if subject else b""
-        try:
-            document = msgspec.json.decode(raw)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            return None
-        check_form("why" if command == "why" else "trace", document, self._site)
-        return document
+        return await self.ask(command, subject, depth) if subject else b""
 
-    def _renamed(self, row: dict[str, Any], field: str) -> dict[str, Any]:
-        """Return a row with the names that its route and its node have in this mesh."""
-        route = mirror_of(Address.parse(row["route"]), self._site)
-        node = row[field]
+    def _renamed(self, route: str, node: str) -> tuple[str, str]:
+        """Return the names that a route and a node of the other site have in this mesh."""
+        mirror = mirror_of(Address.parse(route), self._site)
         # A node is shown at the site that its route is accepted from, whichever site the answer names.
-        origin = "@" + route.addr.owner.removeprefix(LINK_PREFIX)
-        return row | {"route": route.text, field: node.removesuffix(origin) + origin}
+        origin = "@" + mirror.addr.owner.removeprefix(LINK_PREFIX)
+        return mirror.text, node.removesuffix(origin) + origin
+
+    def _renamed_causes(self, tree: Cause) -> Cause:
+        if not tree.route:
+            return unknown_event(tree.event)
+        route, node = self._renamed(tree.route, tree.node)
+        return structs.replace(
+            tree, route=route, node=node, causes=[self._renamed_causes(cause) for cause in tree.causes]
+        )
 
     def _may_read(self, sender: Identity, route: str) -> bool:
         book = self._runtime.book
@@ -140,27 +151,24 @@ class SiteQueries:
         accepted = book.probe(self._runtime.identity.tag, Action.OWN, address).allowed
         return accepted and book.probe(sender.tag, Action.META_READ, address).allowed
 
-    async def why(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `site_why`: the causes of an event as the other site knows them."""
+    async def why(self, sender: Identity, asked: AskWhy) -> Cause:
+        """Answer `SITE_WHY`: the causes of an event as the other site knows them."""
+        raw = await self._pass_on(sender, "why", asked.event, asked.depth)
+        if not raw:
+            return unknown_event(asked.event)
+        tree = WHY.decode_answer(raw, self._site)
+        check_depth(tree, self._site)
+        return filter_causes(self._renamed_causes(tree), lambda route: self._may_read(sender, route))
 
-        def renamed(tree: dict[str, Any]) -> dict[str, Any]:
-            unknown = unknown_event(tree["event"], "")
-            if not tree["route"]:
-                return unknown
-            return (
-                unknown | self._renamed(tree, "node") | {"causes": [renamed(one) for one in tree["causes"]]}
-            )
-
-        event = str(args.get("event", ""))
-        tree = await self._document(sender, "why", event, args) or unknown_event(event, "")
-        return filter_causes(renamed(tree), lambda route: self._may_read(sender, route))
-
-    async def trace(self, sender: Identity, args: dict[str, Any]) -> dict[str, Any]:
-        """Answer `trace` with the spans that the other site has of a trace or of an event."""
-        command = "trace" if args.get("trace") else "event"
-        found: dict[str, Any] = await self._document(sender, command, args.get(command), args) or {
-            "spans": []
-        }
-        renamed = (self._renamed(span, "service") for span in found["spans"])
-        spans = [span for span in renamed if self._may_read(sender, span["route"])]
-        return (found if spans else {"trace_id": None, "event": None}) | {"spans": spans}
+    async def trace(self, sender: Identity, asked: AskTrace) -> Trace:
+        """Answer `TRACE` with the spans that the other site has of a trace or of an event."""
+        raw = await self._pass_on(
+            sender, "trace" if asked.trace else "event", asked.trace or asked.event, asked.depth
+        )
+        trace = TRACE.decode_answer(raw, self._site) if raw else NO_TRACE
+        spans: list[Span] = []
+        for span in trace.spans:
+            route, service = self._renamed(span.route, span.service)
+            if self._may_read(sender, route):
+                spans.append(structs.replace(span, route=route, service=service))
+        return structs.replace(trace, spans=spans) if spans else NO_TRACE

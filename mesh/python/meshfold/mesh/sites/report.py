@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import time
-from typing import Any, Final
+from typing import Final, Literal
 
 import msgspec
 
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
+from meshfold.mesh.protocol.call import Record
+from meshfold.mesh.protocol.figures import clamp
+from meshfold.mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
 from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold.mesh.sites.endpoint import SILENT_INTERVALS
 from meshfold.mesh.sites.folder import LinkFolder, Settings
@@ -19,60 +22,120 @@ from meshfold.mesh.store.entry import unpack
 from meshfold.security import Header
 from meshfold.security.tunnel import check_statement, link_id
 
-__all__ = ("describe", "status", "verify")
+__all__ = ("LaneVerdict", "LinkVerdict", "describe", "status", "verify")
 
 #: Ranges of differing events that are listed for one route.
 RANGES_MAX: Final = 100
 
 
-def status(folder: LinkFolder) -> dict[str, Any]:
-    """Return the document of `meshfold link ls` for one link. docs/guide/sites.md explains its fields.
+class Digest(Record, frozen=True):
+    """How many events an end has of a route, and their hash in hex."""
+
+    events: int
+    digest: str
+
+
+class SignedDigest(Digest, frozen=True):
+    """What the other end has signed, and when that arrived; 0 if nothing did."""
+
+    received_ms: int
+
+
+class Gap(Record, frozen=True):
+    """Events that the sender gave up, with its signed statement in hex."""
+
+    events: int
+    statement: str
+
+
+class EventRange(Record, frozen=True):
+    """Consecutive events that are `damaged` here, or `unconfirmed` by the other end."""
+
+    why: str
+    producer: str
+    incarnation: str
+    first: int
+    last: int
+
+
+class LaneVerdict(Record, frozen=True, kw_only=True):
+    """How the two ends compare for one route."""
+
+    route: str
+    metadata: bool
+    direction: Literal["in", "out"]
+    result: Literal["equal", "behind", "gaps", "differs"]
+    ours: Digest
+    theirs: SignedDigest
+    missed: int
+    gaps: list[Gap]
+    events: list[EventRange]
+
+
+class LinkVerdict(Record, frozen=True):
+    """What `meshfold link verify` shows for one link. It is `equal` if it has routes, and all of them are."""
+
+    site: str
+    equal: bool
+    routes: list[LaneVerdict]
+
+
+def status(folder: LinkFolder) -> LinkReport:
+    """Return what `meshfold link ls` shows for one link.
 
     :raises ConfigError: if there is no such link
     :raises StoreUnavailable, StoreDamaged: if its journal cannot be read
     """
     settings = folder.read()
     with open_journal(folder.journal) as journal:
-        found = describe(folder.site, settings, journal)
-    return found if folder.is_running() else found | {"state": "stopped"}
+        report = describe(folder.site, settings, journal)
+    return report if folder.is_running() else msgspec.structs.replace(report, state="stopped")
 
 
-def describe(site: str, settings: Settings, journal: Journal) -> dict[str, Any]:
-    """Return the document of `status`, from an open journal."""
+def describe(site: str, settings: Settings, journal: Journal) -> LinkReport:
+    """Return the same as `status`, from an open journal."""
     totals = journal.totals
     now_ms = time.time_ns() // 1_000_000
     routes = [_progress(site, journal, lane, now_ms) for lane in journal.lanes]
     budget = settings.rules.budget or totals.their_budget
     limit_s = SILENT_INTERVALS * settings.rules.interval_s
     silent_s = (now_ms - totals.heard_ms) / 1000
+    state: LinkState
     if not totals.heard_ms:
         state = "waiting"
     elif silent_s > limit_s:
         state = "away"
-    elif totals.problems or any(row["refused"] for row in routes):
+    elif totals.problems or any(row.refused for row in routes):
         state = "blocked"
     else:
-        lags = totals.sender_behind or any(row["lag_s"] > limit_s for row in routes)
+        lags = totals.sender_behind or any(row.lag_s > limit_s for row in routes)
         state = "behind" if lags else "current"
-    return {
-        "site": site,
-        "invitation": settings.invitation,
-        "blind": settings.rules.blind,
-        "state": state,
-        "fingerprint": settings.theirs and settings.theirs.fingerprint,
-        "own_fingerprint": settings.ours.fingerprint,
-        "budget_bytes": budget and budget.size_bytes,
-        **msgspec.to_builtins(totals),
-        "routes": routes,
-    }
-
-
-def _name(lane: Lane) -> dict[str, Any]:
-    return {
-        "route": Address.parse(address_of(lane.route)).short,
-        "metadata": lane.route.endswith(METADATA),
-        "direction": "out" if lane.outgoing else "in",
-    }
+    their_budget = totals.their_budget
+    return LinkReport(
+        site=site,
+        invitation=settings.invitation,
+        blind=settings.rules.blind,
+        state=state,
+        fingerprint=None if settings.theirs is None else settings.theirs.fingerprint,
+        own_fingerprint=settings.ours.fingerprint,
+        budget_bytes=None if budget is None else budget.size_bytes,
+        sent_bytes=totals.sent_bytes,
+        frame_bytes=totals.frame_bytes,
+        repair_bytes=totals.repair_bytes,
+        received_bytes=totals.received_bytes,
+        resets=totals.resets,
+        refills=totals.refills,
+        rejected=dict(totals.rejected),
+        period=totals.period,
+        spent_bytes=totals.spent_bytes,
+        their_budget=None
+        if their_budget is None
+        else SiteBudget(their_budget.size_bytes, their_budget.period_s),
+        heard_ms=totals.heard_ms,
+        sender_behind=totals.sender_behind,
+        problems=dict(totals.problems),
+        routes=routes,
+    )
 
 
 def _missed(lane: Lane) -> int:
@@ -80,34 +143,35 @@ def _missed(lane: Lane) -> int:
     return lane.missed + given_up
 
 
-def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> dict[str, Any]:
+def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> LaneRow:
     if lane.outgoing:
         goal = lane.head
         reached = max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
     else:
         goal = lane.theirs
         reached = lane.head
-    return _name(lane) | {
-        "mirror": None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
-        "delivered": max(0, reached.events + lane.early_events - _missed(lane)),
-        "backlog": max(0, goal.events - reached.events - lane.early_events),
-        "backlog_bytes": max(0, goal.size_bytes - reached.size_bytes),
-        "lag_s": journal.lag_ms(lane, now_ms) / 1000,
-        "missed": _missed(lane),
-        "skipped": lane.skipped,
-        "refused": lane.refused,
-    }
+    # The other site has a say in these figures.
+    return LaneRow(
+        route=Address.parse(address_of(lane.route)).short,
+        metadata=lane.route.endswith(METADATA),
+        direction="out" if lane.outgoing else "in",
+        mirror=None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
+        delivered=clamp(max(0, reached.events + lane.early_events - _missed(lane))),
+        backlog=clamp(max(0, goal.events - reached.events - lane.early_events)),
+        backlog_bytes=clamp(max(0, goal.size_bytes - reached.size_bytes)),
+        lag_s=clamp(max(0, journal.lag_ms(lane, now_ms))) / 1000,
+        missed=clamp(_missed(lane)),
+        skipped=clamp(lane.skipped),
+        refused=lane.refused,
+    )
 
 
-def verify(folder: LinkFolder) -> dict[str, Any]:
-    """Hash the journal's frames again, and compare them with the last checkpoints that the other site signed. Raises as `status`.
-
-    :returns: `routes`, each with a `result`: `equal`, `behind`, `gaps` or `differs`; and whether there are any and all are `equal`
-    """
+def verify(folder: LinkFolder) -> LinkVerdict:
+    """Hash the journal's frames again, and compare them with the last checkpoints that the other site signed. Raises as `status`."""
     settings = folder.read()
     with open_journal(folder.journal) as journal:
         routes = [_compare(settings, journal, lane) for lane in journal.lanes]
-    return {"site": folder.site, "equal": {row["result"] for row in routes} == {"equal"}, "routes": routes}
+    return LinkVerdict(folder.site, {row.result for row in routes} == {"equal"}, routes)
 
 
 def _signed(settings: Settings, statement: bytes) -> Offer | Receipt | None:
@@ -118,12 +182,12 @@ def _signed(settings: Settings, statement: bytes) -> Offer | Receipt | None:
     return None
 
 
-def _compare(settings: Settings, journal: Journal, lane: Lane) -> dict[str, Any]:
+def _compare(settings: Settings, journal: Journal, lane: Lane) -> LaneVerdict:
     signed = _signed(settings, lane.statement)
     theirs = signed.head if signed is not None and signed.lane == lane.id else Mark()
     differs = theirs != lane.theirs or journal.contradicts(lane, theirs)
     mark = lane.floor
-    events = list[dict[str, Any]]()
+    events = list[EventRange]()
     for number in range(lane.floor.parcels + 1, lane.head.parcels + 1):
         parcel = journal.parcel(lane, number)
         saved = journal.entry(lane, number)[0]
@@ -135,30 +199,29 @@ def _compare(settings: Settings, journal: Journal, lane: Lane) -> dict[str, Any]
         mark = saved
     missed = _missed(lane) + lane.skipped
     gaps = [
-        {"events": offer.floor.events - gap.after.events, "statement": gap.offer.hex()}
+        Gap(offer.floor.events - gap.after.events, gap.offer.hex())
         for gap in lane.gaps
         if isinstance(offer := _signed(settings, gap.offer), Offer)
     ]
-    return _name(lane) | {
-        "result": "differs" if differs else "gaps" if missed else "equal" if theirs == mark else "behind",
-        "ours": {"events": mark.events, "digest": mark.digest.hex()},
-        "theirs": {"events": theirs.events, "digest": theirs.digest.hex(), "received_ms": lane.stated_ms},
-        "missed": missed,
-        "gaps": gaps,
-        "events": events,
-    }
+    return LaneVerdict(
+        route=Address.parse(address_of(lane.route)).short,
+        metadata=lane.route.endswith(METADATA),
+        direction="out" if lane.outgoing else "in",
+        result="differs" if differs else "gaps" if missed else "equal" if theirs == mark else "behind",
+        ours=Digest(mark.events, mark.digest.hex()),
+        theirs=SignedDigest(theirs.events, theirs.digest.hex(), lane.stated_ms),
+        missed=missed,
+        gaps=gaps,
+        events=events,
+    )
 
 
-def _list_events(ranges: list[dict[str, Any]], parcel: Parcel, why: str) -> None:
+def _list_events(ranges: list[EventRange], parcel: Parcel, why: str) -> None:
     with contextlib.suppress(FrameRejected):
         for header in filter(events_of, map(Header.parse, unpack(parcel.frames))):
-            source = {
-                "why": why,
-                "producer": header.sender_tag.hex(),
-                "incarnation": header.incarnation.hex(),
-            }
+            source = (why, header.sender_tag.hex(), header.incarnation.hex())
             last = header.first_seq + header.n_events - 1
-            if ranges and source.items() <= ranges[-1].items() and ranges[-1]["last"] + 1 == header.first_seq:
-                ranges[-1]["last"] = last
+            if ranges and ranges[-1] == EventRange(*source, ranges[-1].first, header.first_seq - 1):
+                ranges[-1] = EventRange(*source, ranges[-1].first, last)
             elif len(ranges) < RANGES_MAX:
-                ranges.append({**source, "first": header.first_seq, "last": last})
+                ranges.append(EventRange(*source, header.first_seq, last))

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from meshfold.mesh.live.rate import RateMeter
+from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.entry_reader import Lag
 from meshfold.mesh.store.follower import StoredBatch
 from meshfold.mesh.store.outgoing import TAP_EVENTS_MAX
@@ -77,30 +78,38 @@ class Accounts:
             account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
             account.stopped_cleanly = clean
 
-    def rows(self, reader: str, now_ns: int, lag: Lag) -> list[dict[str, Any]]:
-        """Return the rows for the query `flow`. Before the first event there is one, without a producer.
+    def rows(self, reader: str, now_ns: int, lag: Lag, task: str | None = None) -> list[FlowRow]:
+        """Return a row for each account. Before the first event there is one, without a producer.
+
+        The node adds `producer_name` and `ended`.
 
         :param lag: what waits in the store. The rows do not count the events there
         """
         accounts = self._accounts or {(b"", b""): Account()}
         return [
-            {
-                "route": self._route,
-                "reader": reader,
-                "producer": producer.hex(),
-                "sender": (one.sender or producer).hex(),
-                "incarnation": incarnation.hex(),
-                "published": one.highest_seq,
-                "offered": one.offered,
-                "delivered": one.delivered,
-                "dropped": dict(+one.dropped),
-                "pending": one.pending,
-                "unexplained": one.offered - one.delivered - one.dropped.total() - one.pending,
-                "unknown_tail": one.unknown_tail,
-                "stopped_cleanly": one.stopped_cleanly,
-                **lag._asdict(),
-                "rate_hz": self.rate.rate_hz(now_ns),
-                "latency_ms": self.rate.latency_ms(),
-            }
-            for (producer, incarnation), one in accounts.items()
+            FlowRow(
+                route=self._route,
+                reader=reader,
+                task=task,
+                producer=producer.hex(),
+                producer_name="",
+                sender=(account.sender or producer).hex(),
+                incarnation=incarnation.hex(),
+                ended=False,
+                published=account.highest_seq,
+                offered=account.offered,
+                delivered=account.delivered,
+                replayed=0,
+                dropped=dict(+account.dropped),
+                refetched=0,
+                pending=account.pending,
+                unexplained=account.offered - account.delivered - account.dropped.total() - account.pending,
+                unknown_tail=account.unknown_tail,
+                stopped_cleanly=account.stopped_cleanly,
+                behind_s=max(0.0, lag.behind_s),
+                behind_unknown=lag.behind_unknown,
+                rate_hz=self.rate.rate_hz(now_ns),
+                latency_ms=self.rate.latency_ms(),
+            )
+            for (producer, incarnation), account in accounts.items()
         ]

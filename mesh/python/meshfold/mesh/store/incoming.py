@@ -16,6 +16,7 @@ from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, Tai
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.live.base import Bridge
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.downstream import Downstream
 from meshfold.mesh.store.entry_reader import Lag
@@ -168,12 +169,12 @@ class DurableRead(Bridge):
         """Note that an incarnation of a producer has ended. This node learns that only if it gets the producer's heartbeats."""
         self._accounts.ended(tag, incarnation, clean=clean)
 
-    def flow(self, reader: str) -> list[dict[str, Any]]:
+    def flow(self, reader: str) -> list[FlowRow]:
         """The accounting of the last incarnations, as far as this reader has come."""
         follower = self._follower if self._state != "closed" else None
         lag = Lag() if follower is None else follower.lag()
         rows = self._accounts.rows(reader, self._runtime.clock.mono_ns(), lag)
-        return [row for row in rows if row["producer"] or self._state != "closed"]
+        return [row for row in rows if row.producer or self._state != "closed"]
 
     @property
     def counters(self) -> dict[str, Any]:

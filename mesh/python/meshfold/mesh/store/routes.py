@@ -18,6 +18,7 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.route_rows import OutboxRow
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.store.committer import Committer
@@ -146,7 +147,7 @@ class DurableRoutes:
         self._require_folder(route)
         return RouteWriter(self._runtime, scope, self.log, self.committer, route, options, key)
 
-    def figures(self) -> list[dict[str, Any]]:
+    def outbox_rows(self) -> list[OutboxRow]:
         """Return the counters of the open outboxes, with one row for each route."""
         sums: dict[str, Counter[str]] = {}
         for output in self.committer.outputs:
@@ -156,7 +157,7 @@ class DurableRoutes:
                 sums.setdefault(writer.route.text, Counter()).update(
                     writer.counters, events=writer.events, backlog=backlog
                 )
-        return [{"route": route, **counters} for route, counters in sums.items()]
+        return [OutboxRow(route=route, **counters) for route, counters in sums.items()]
 
     def merge(self, into: Route[Any], create: Callable[[Scope], Bridge]) -> Bridge:
         """Create the bridge that merges into a route. See `Node.merge`."""

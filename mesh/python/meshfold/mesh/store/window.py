@@ -16,6 +16,7 @@ from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.node_queries import DURABLE_POSITION, AskPosition
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
 
@@ -26,8 +27,6 @@ BUSY_S: Final = 0.005
 LOOK_S: Final = 0.05
 #: Seconds between two queries while the window has room, or the reader has not moved for so long.
 QUIET_S: Final = 1.0
-#: The timeout of a query, in seconds.
-ASK_S: Final = 2.0
 #: A full window lets one event through after so many seconds if the reader finds nothing to read. The others may have expired.
 PROBE_S: Final = 10.0
 
@@ -111,14 +110,14 @@ class ReaderWindow:
         route = self._share.route
         answer = None
         identity = runtime.directory.by_name(self._reader, runtime.book.policy.revoked)
-        query = {"route": route.address, "incarnation": runtime.graph.incarnation.hex()}
+        asked = AskPosition(route.address, runtime.graph.incarnation)
         try:
             if identity := identity or await self._find():
-                answer = await self._requester.ask(identity, "durable_position", query, ASK_S)
+                answer = await self._requester.ask(identity, DURABLE_POSITION, asked)
         except MeshfoldError:
             answer = None
         full = self._tap.pending >= self._capacity
-        if answer is None or answer["seq"] is None:
+        if answer is None or answer.seq is None:
             if full:
                 self._scope.report("full", f"{route.text} waits until {self._reader} reads it")
             return 0
@@ -126,10 +125,10 @@ class ReaderWindow:
         lost = (
             probe
             and full
-            and answer["idle"]
+            and answer.idle
             and not (self._share.counters["unsent"] or self._share.counters["pending"])
         )
-        return max(int(answer["seq"]), self._taken + bool(lost))
+        return max(answer.seq, self._taken + bool(lost))
 
     def _release(self, seq: int) -> None:
         self._waits += self._tap.pending >= self._capacity

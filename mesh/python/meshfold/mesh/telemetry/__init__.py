@@ -4,14 +4,13 @@ from meshfold.mesh.telemetry.otlp import require_exporter
 from meshfold.mesh.telemetry.recorder import Recorder
 from meshfold.mesh.telemetry.settings import TelemetrySettings
 from meshfold.mesh.telemetry.spans import SpanAttributes
-from meshfold.mesh.telemetry.traces import find_trace, merge, trace_document
+from meshfold.mesh.telemetry.traces import find_trace, spans_of
 
 __all__ = (
     "Recorder",
     "SpanAttributes",
     "TelemetrySettings",
     "find_trace",
-    "merge",
     "require_exporter",
-    "trace_document",
+    "spans_of",
 )

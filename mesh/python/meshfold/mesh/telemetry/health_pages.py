@@ -1,6 +1,6 @@
 """The health and metrics pages of a process.
 
-Each request takes a metrics snapshot of the nodes in their event loops. A loop that does not answer within `LOOP_S` is stuck: `/livez`
+Each request gets the reports of the nodes from their event loops. A loop that does not answer within `LOOP_S` is stuck: `/livez`
 fails, and an orchestrator restarts the process.
 """
 
@@ -8,22 +8,29 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final, TypeVar
 
+from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.telemetry.health_server import TEXT, HealthServer, Page, PageRequest
-from meshfold.mesh.telemetry.metrics import content_type, render
-from meshfold.mesh.telemetry.readiness import Check, readiness_checks, report
+from meshfold.mesh.telemetry.metrics import METRIC_SECTIONS, content_type, render
+from meshfold.mesh.telemetry.readiness import Check, page_of, readiness_checks
 
-__all__ = ("HealthSource", "Vitals", "serve_health", "share_health")
+__all__ = ("HealthSource", "Reports", "serve_health", "share_health")
+
+T = TypeVar("T")
 
 LOOP_S: Final = 3.0
+#: Seconds that a loop which runs has for its reports. A node may have many routes.
+REPORTS_S: Final = 10.0
 
-#: Returns a metrics snapshot of each node by name, None for a node that is not in the mesh (yet). Runs in the event loop.
-Vitals = Callable[[], Awaitable[dict[str, dict[str, Any] | None]]]
+#: Takes the wanted sections of rows, and returns the report of each node by name: None for one that is not in the mesh (yet).
+#: Runs in the event loop.
+Reports = Callable[[tuple[str, ...]], Awaitable[Mapping[str, Report | None]]]
 
 
 class _LoopStuck(Exception):
@@ -35,7 +42,7 @@ class HealthSource:
     """The nodes of an event loop. `started` returns whether they have started, for `/healthz/startup`."""
 
     loop: asyncio.AbstractEventLoop
-    vitals: Vitals
+    reports: Reports
     started: Callable[[], bool]
 
 
@@ -43,73 +50,80 @@ class _Pages:
     def __init__(self, *sources: HealthSource) -> None:
         self.sources = sources
 
-    def _fetch(self) -> dict[str, dict[str, Any] | None]:
-        found: dict[str, dict[str, Any] | None] = {}
+    def _require_loops(self) -> None:
         for source in self.sources:
-            found |= _fetch(source)
-        return found
+            _in_loop(source.loop, partial(asyncio.sleep, 0), LOOP_S)
+
+    def _reports(self, sections: tuple[str, ...]) -> dict[str, Report | None]:
+        self._require_loops()
+        reports: dict[str, Report | None] = {}
+        for source in self.sources:
+            reports |= _in_loop(source.loop, partial(source.reports, sections), REPORTS_S)
+        return reports
 
     def live(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
-            self._fetch()
-            check = Check("loop", True, "answers")
-        except _LoopStuck:
-            check = Check("loop", False, f"no answer within {LOOP_S:.0f} s")
+            self._require_loops()
+            check = Check("loop", "passed", "answers")
+        except _LoopStuck as error:
+            check = Check("loop", "failed", str(error))
         return _answer("livez", [check], request)
 
     def _started(self) -> bool:
         return all(source.started() for source in self.sources)
 
     def startup(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
-        done = self._started()
-        return _answer("startup", [Check("started", done, "yes" if done else "not yet")], request)
+        check = (
+            Check("started", "passed", "yes") if self._started() else Check("started", "failed", "not yet")
+        )
+        return _answer("startup", [check], request)
 
     def ready(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
-            nodes = self._fetch()
-        except _LoopStuck:
-            return _answer("readyz", [Check("loop", False, f"no answer within {LOOP_S:.0f} s")], request)
+            reports = self._reports(("bridges",) if request.verbose else ())
+        except _LoopStuck as error:
+            return _answer("readyz", [Check("loop", "failed", str(error))], request)
         checks: list[Check] = []
-        for name, vitals in nodes.items():
-            if vitals is None:
-                checks.append(Check(f"node {name}", False, "does not take part"))
+        for name, report in reports.items():
+            if report is None:
+                checks.append(Check(f"node {name}", "failed", "does not take part"))
                 continue
-            prefix = f"{name} " if len(nodes) > 1 else ""
-            checks += (Check(prefix + one.name, one.ok, one.detail) for one in readiness_checks(vitals))
+            prefix = f"{name} " if len(reports) > 1 else ""
+            checks += (replace(check, name=prefix + check.name) for check in readiness_checks(report))
         # Its parts may be ready before the node has started.
         if not checks or not self._started():
-            checks.append(Check("node", False, "starting"))
+            checks.append(Check("node", "failed", "starting"))
         return _answer("readyz", checks, request)
 
     def metrics(self, request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
         try:
-            nodes = self._fetch()
+            reports = self._reports(METRIC_SECTIONS)
         except _LoopStuck:
             return HTTPStatus.SERVICE_UNAVAILABLE, TEXT, b"the node does not answer\n"
-        page = render((one for one in nodes.values() if one is not None), request.accept)
+        page = render((report for report in reports.values() if report is not None), request.accept)
         return HTTPStatus.OK, content_type(request.accept), page
 
 
 def _answer(title: str, checks: list[Check], request: PageRequest) -> tuple[HTTPStatus, str, bytes]:
-    ok, text = report(title, checks, verbose=request.verbose)
+    ok, text = page_of(title, checks, verbose=request.verbose)
     return HTTPStatus.OK if ok else HTTPStatus.SERVICE_UNAVAILABLE, TEXT, text.encode()
 
 
-def _fetch(source: HealthSource) -> dict[str, dict[str, Any] | None]:
-    async def gather() -> dict[str, dict[str, Any] | None]:
-        return await source.vitals()
+def _in_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+    async def run() -> T:
+        return await work()
 
-    work = gather()
+    running = run()
     try:
-        future = asyncio.run_coroutine_threadsafe(work, source.loop)
+        future = asyncio.run_coroutine_threadsafe(running, loop)
     except RuntimeError:
-        work.close()
-        raise _LoopStuck from None
+        running.close()
+        raise _LoopStuck("it is closed") from None
     try:
-        return future.result(LOOP_S)
+        return future.result(timeout_s)
     except FutureTimeoutError:
         future.cancel()
-        raise _LoopStuck from None
+        raise _LoopStuck(f"no answer within {timeout_s:.0f} s") from None
 
 
 def _serve(listen: str, pages: _Pages) -> HealthServer:
@@ -122,14 +136,14 @@ def _serve(listen: str, pages: _Pages) -> HealthServer:
     return HealthServer(listen, routes)
 
 
-def serve_health(listen: str, vitals: Vitals, started: Callable[[], bool]) -> HealthServer:
+def serve_health(listen: str, reports: Reports, started: Callable[[], bool]) -> HealthServer:
     """Serve the pages for the nodes of the current event loop.
 
     :param listen: `host:port`
     :param started: whether the nodes have started, for `/healthz/startup`
     :raises ConfigError: if the address cannot be listened on
     """
-    return _serve(listen, _Pages(HealthSource(asyncio.get_running_loop(), vitals, started)))
+    return _serve(listen, _Pages(HealthSource(asyncio.get_running_loop(), reports, started)))
 
 
 #: Servers of this process by address. Nodes with the same address share one.
@@ -154,7 +168,7 @@ def share_health(listen: str, source: HealthSource) -> Callable[[], None]:
     def leave() -> None:
         with _CHANGING:
             server, pages = _SHARED[listen]
-            pages.sources = tuple(one for one in pages.sources if one is not source)
+            pages.sources = tuple(other for other in pages.sources if other is not source)
             if not pages.sources:
                 del _SHARED[listen]
                 server.close()

@@ -1,74 +1,79 @@
-"""Readiness checks of a node. They are pure functions of its metrics snapshot.
+"""The checks of `/readyz`. They show the `findings` of a node's report.
 
 A node is ready if it makes progress: its own heartbeat came back through the broker in the last seconds, no bridge is stuck, and a
-voter takes part in the control log. A connection alone is not enough.
+voter takes part in the control log. Its other problems are listed, but do not fail the page: taking the node out of service
+would not solve them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final, Literal
 
-__all__ = ("Check", "readiness_checks", "report")
+from meshfold.mesh.protocol.findings import bridge_problem, findings
+from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.report import Report
 
-#: Heartbeats are sent every half second, so this allows for five lost ones.
-ECHO_S_MAX: Final = 3.0
-#: A bridge is stuck if it has pending events and sent none for this long.
-STALL_S_MAX: Final = 5.0
+__all__ = ("Check", "page_of", "readiness_checks")
+
+#: The kinds of problems with which a node is not ready, and the names of their checks.
+_UNREADY: Final[dict[str, str]] = {
+    Kind.GRANTS: "grants",
+    Kind.BROKER: "broker",
+    Kind.PROGRESS: "progress",
+    Kind.CONTROL_LOG: "control log",
+    Kind.BRIDGE: "bridges",
+}
+_MARKS: Final = {"passed": "+", "failed": "-", "error": "!", "warning": "!"}
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """The result of a readiness check."""
+    """A line of a health page. Only `failed` fails the page. `error` and `warning` are other problems."""
 
     name: str
-    ok: bool
+    result: Literal["passed", "failed", "error", "warning"]
     detail: str
 
 
-def readiness_checks(vitals: dict[str, Any]) -> list[Check]:
-    """Run all readiness checks on a metrics snapshot."""
-    echo_s = vitals["echo_age_s"]
-    moves = echo_s is not None and echo_s <= ECHO_S_MAX
-    progress = (
-        "no heartbeat of ours came back yet"
-        if echo_s is None
-        else f"a heartbeat came back {echo_s:.1f} s ago"
-    )
-    return [
-        Check("grants", vitals["grants"] > 0, f"{vitals['grants']} held" if vitals["grants"] else "none yet"),
-        Check("broker", vitals["connected"], "connected" if vitals["connected"] else "not connected"),
-        Check("progress", moves, progress),
-        *_voter(vitals.get("voter")),
-        *(_bridge(row, moves=moves) for row in vitals["bridges"] if row["state"] != "closed"),
-    ]
+def readiness_checks(report: Report) -> list[Check]:
+    """Return the checks of a node. If the report has the rows of bridges, there is one for each."""
+    problems = findings({report.name: report})
+    kinds = {problem.kind for problem in problems}
+    passed = {
+        Kind.GRANTS: f"{report.grants} held",
+        Kind.BROKER: "connected",
+        Kind.PROGRESS: f"a heartbeat came back {report.echo_age_s or 0:.1f} s ago",
+    }
+    if report.voter is not None:
+        passed[Kind.CONTROL_LOG] = "takes part"
+    checks = [Check(_UNREADY[kind], "passed", detail) for kind, detail in passed.items() if kind not in kinds]
+    checks += (_check_of(problem, report.name) for problem in problems)
+    for row in report.rows.bridges:
+        name = f"bridge {row.direction} {row.route}"
+        if row.state == "closed" or bridge_problem(report.name, name, row.state, row.stalled_s):
+            continue
+        if Kind.PROGRESS in kinds:
+            checks.append(Check(name, "failed", "nothing can move"))
+        elif row.state == "starting":
+            # The route has no producer yet. This node is ready for one.
+            checks.append(Check(name, "passed", "waits for a producer"))
+        else:
+            checks.append(Check(name, "passed", f"{row.events} events moved"))
+    return checks
 
 
-def _voter(row: dict[str, Any] | None) -> list[Check]:
-    """Check that a voter takes part in the control log. Otherwise the mesh may lose its majority unnoticed."""
-    if row is None:
-        return []
-    return [Check("control log", row["trouble"] is None, row["trouble"] or "takes part")]
+def _check_of(problem: Problem, node: str) -> Check:
+    if problem.kind not in _UNREADY:
+        return Check("problem" if problem.severity == "error" else "warning", problem.severity, problem.line)
+    name = problem.subject or _UNREADY[problem.kind]
+    return Check(name, "failed", problem.line.removeprefix(f"{node}: ").removeprefix(f"{name}: "))
 
 
-def _bridge(row: dict[str, Any], *, moves: bool) -> Check:
-    name = f"bridge {row['dir']} {row['route']}"
-    if row["state"] == "failed":
-        return Check(name, False, "failed")
-    if row["stalled_s"] > STALL_S_MAX:
-        return Check(name, False, f"{row['pending']} events wait, none left for {row['stalled_s']:.1f} s")
-    if not moves:
-        return Check(name, False, "nothing can move")
-    if row["state"] == "starting":
-        # The route has no producer yet. This node is ready for one.
-        return Check(name, True, "waits for a producer")
-    return Check(name, True, f"{row['events']} events moved")
-
-
-def report(title: str, checks: Sequence[Check], *, verbose: bool) -> tuple[bool, str]:
-    """Return whether all checks passed, and the text of the page. It lists the failed checks, or all if `verbose`."""
-    ok = all(check.ok for check in checks)
-    shown = checks if verbose else [check for check in checks if not check.ok]
-    lines = [f"[{'+' if check.ok else '-'}] {check.name}: {check.detail}" for check in shown]
+def page_of(title: str, checks: Sequence[Check], *, verbose: bool) -> tuple[bool, str]:
+    """Return whether no check has failed, and the text of the page. Warnings and passed checks are listed only if `verbose`."""
+    ok = all(check.result != "failed" for check in checks)
+    shown = [check for check in checks if verbose or check.result in ("failed", "error")]
+    lines = [f"[{_MARKS[check.result]}] {check.name}: {' '.join(check.detail.split())}" for check in shown]
     return ok, "".join(f"{line}\n" for line in [*lines, f"{title}: {'ok' if ok else 'failed'}"])

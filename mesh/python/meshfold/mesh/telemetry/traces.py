@@ -1,14 +1,15 @@
-"""Traces as documents, for the `trace` query and `meshfold up`. They need no collector."""
+"""Traces from the records that a node keeps, for the `trace` query. They need no collector."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import cast
 
 from meshfold.core import SpanRecord
+from meshfold.mesh.protocol.traces import Span, SpanKind, SpanLink, Trace, merge_spans
 from meshfold.mesh.telemetry.spans import SpanAttributes, describe
 
-__all__ = ("find_trace", "merge", "trace_document")
+__all__ = ("find_trace", "spans_of")
 
 
 def find_trace(
@@ -25,45 +26,24 @@ def find_trace(
     return None
 
 
-def trace_document(
-    records: Iterable[SpanRecord],
-    trace: bytes,
-    extra: SpanAttributes,
-    *,
-    service: str,
-    may_read: Callable[[str], bool],
-) -> dict[str, Any]:
-    """Return the spans of a trace whose routes may be read, oldest first: `{trace_id, spans[]}`."""
-    spans: list[dict[str, Any]] = []
-    for record in records:
-        if record.trace != trace or not may_read(record.route):
-            continue
-        seen = describe(record, extra)
-        spans.append(
-            {
-                "service": service if seen.server is None else "nats",
-                "name": seen.name,
-                "kind": seen.kind,
-                "span_id": record.span.hex(),
-                "parent": record.parent.hex() if record.parent else None,
-                "links": [{"trace_id": of.hex(), "span_id": span.hex()} for of, span in record.links],
-                "start_ns": record.start,
-                "end_ns": record.end,
-                "event": record.event,
-                "route": record.route,
-                "error": record.error,
-                "attributes": seen.attributes,
-            }
-        )
-    return merge(trace.hex(), [{"spans": spans}])
+def spans_of(records: Iterable[SpanRecord], extra: SpanAttributes, node: str) -> list[Span]:
+    """Return the spans of some records of a node, oldest first."""
+    return merge_spans([Trace(None, None, [_span(record, extra, node) for record in records])])
 
 
-def merge(trace_id: str | None, documents: Iterable[dict[str, Any]]) -> dict[str, Any]:
-    """Merge the spans that several nodes have of a trace."""
-    # The spans of another site can come through several links.
-    found = (span for document in documents for span in document["spans"])
-    spans = list({(span["service"], span["span_id"], span["start_ns"]): span for span in found}.values())
-    # The kind decides between equal times, so that a cause comes before its effect.
-    order = {"PRODUCER": 0, "INTERNAL": 0, "CLIENT": 1, "SERVER": 2, "CONSUMER": 3}
-    spans.sort(key=lambda span: (span["start_ns"], order[span["kind"]], span["service"]))
-    return {"trace_id": trace_id, "spans": spans}
+def _span(record: SpanRecord, extra: SpanAttributes, node: str) -> Span:
+    view = describe(record, extra)
+    return Span(
+        service=node if view.server is None else "nats",
+        name=view.name,
+        kind=cast("SpanKind", view.kind),
+        span_id=record.span.hex(),
+        parent=record.parent.hex() if record.parent else None,
+        links=[SpanLink(trace.hex(), span.hex()) for trace, span in record.links],
+        start_ns=record.start,
+        end_ns=record.end,
+        event=record.event,
+        route=record.route,
+        error=record.error,
+        attributes=view.attributes,
+    )

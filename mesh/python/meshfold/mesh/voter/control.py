@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -17,12 +17,12 @@ from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.runtime import Runtime
-from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT, untyped
+from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT
 from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.responder import Handler, Responder
+from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.credential_renewal import CredentialRenewal
 from meshfold.mesh.voter.election_handlers import ElectionHandlers, election_row
 from meshfold.mesh.voter.log_handlers import LogHandlers
@@ -117,24 +117,19 @@ class Control:
         status = self.log.status()
         return status.leader == status.node
 
-    def status(self) -> dict[str, Any]:
-        """The row of the control log in `status`."""
+    def status(self) -> GroupRow:
+        """Who leads the control log."""
         status = self.log.status()
-        return {
-            "group": status.group,
-            "leader": status.leader,
-            "term": status.term,
-            "commit": status.commit,
-            "kind": "log",
-            "voters": list(status.voters),
-            "token": f"{status.group}:{status.term}",
-        }
+        token = f"{status.group}:{status.term}"
+        return GroupRow(
+            status.group, "log", status.leader, status.term, status.commit, token, tuple(status.voters)
+        )
 
-    async def groups(self) -> list[dict[str, Any]]:
-        """The row of the control log, and those of the elections, which only the leader knows."""
+    async def elections(self) -> list[GroupRow] | None:
+        """The elections that have a leader. Only the leader of the voters knows them, if a majority answers it; otherwise None."""
         with contextlib.suppress(NotLeader, NoQuorum):
-            return [self.status(), *await self._elections.groups()]
-        return [self.status() | {"without_elections": True}]
+            return await self._elections.groups()
+        return None
 
     async def raft_channel(self, sender: Identity, request: Nothing) -> Nothing:
         """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""
@@ -207,10 +202,6 @@ class LeaderHandlers:
     def __init__(self, responder: Responder, policy_store: PolicyStore) -> None:
         self._responder = responder
         self._policy_store = policy_store
-
-    def answers(self, command: str, handler: Handler) -> None:
-        """Answer a command that is not declared yet."""
-        self.serve(untyped(command), handler)
 
     def serve(
         self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]

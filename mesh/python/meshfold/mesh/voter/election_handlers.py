@@ -6,10 +6,6 @@ to make the leader step down. The elections `work/NAME/TASK` need the grant of t
 
 from __future__ import annotations
 
-from typing import Any
-
-import msgspec
-
 from meshfold.consensus import Busy, Elections, Holder, Leadership, check_lease, election_address
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
@@ -132,12 +128,9 @@ class ElectionHandlers:
         require_admin(self._book, sender, "make a leader step down", (election_address(name).text,))
         return _leader(await self._elections.step_down(name))
 
-    async def groups(self) -> list[dict[str, Any]]:
+    async def groups(self) -> list[GroupRow]:
         """Every election with a leader, as rows of `status`."""
-        return [
-            msgspec.to_builtins(election_row(held.token.election, _leader(held)))
-            for held in await self._elections.all()
-        ]
+        return [election_row(held.token.election, _leader(held)) for held in await self._elections.all()]
 
 
 def election_row(name: str, leader: Leader) -> GroupRow:

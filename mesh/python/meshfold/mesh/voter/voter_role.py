@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError
@@ -13,6 +12,7 @@ from meshfold.mesh.member.authorization import require_action, require_admin
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.protocol.call import NOTHING, Nothing
+from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, Appoint, Replica
 from meshfold.mesh.voter.control import Control
@@ -201,7 +201,7 @@ class VoterRole:
         """See `VoterServices.expires_ms`. Empty on a node that is not a voter."""
         return self.services.expires_ms if self.services is not None else {}
 
-    def status(self) -> list[dict[str, Any]]:
+    def status(self) -> list[GroupRow]:
         """The row of the control log in `status`; none on a node that is not a voter."""
         return [self.services.control.status()] if self.services is not None else []
 
@@ -220,9 +220,9 @@ class VoterRole:
         for voter in runtime.voters:
             heartbeat = runtime.directory.last(voter.tag)
             if heartbeat is not None and runtime.directory.alive(voter.tag):
-                rows += [row for row in heartbeat.groups if row.get("group") == GROUP]
+                rows += [row for row in heartbeat.groups if row.group == GROUP]
         names = tuple(voter.name for voter in runtime.voters)
-        newest = max(rows, key=lambda row: (row["term"], row["commit"]), default=None)
+        newest = max(rows, key=lambda row: (row.term, row.commit), default=None)
         if newest is None:
             return LogStatus(GROUP, None, 0, 0, names, runtime.name)
-        return LogStatus(GROUP, newest["leader"], newest["term"], newest["commit"], names, runtime.name)
+        return LogStatus(GROUP, newest.leader, newest.term, newest.commit, names, runtime.name)

@@ -13,6 +13,7 @@ from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged, StoreUnavailable
 from meshfold.core.model.registry import Taint
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store import DurableLog, Follower, StoredBatch
 from meshfold.mesh.store.accounts import Accounts
@@ -120,13 +121,16 @@ class Term:
         for one in self._accounts.values():
             one.ended(tag, incarnation, clean=clean)
 
-    def flow(self) -> list[dict[str, Any]]:
+    def flow(self) -> list[FlowRow]:
         """The accounting of the inputs in this term."""
         runtime = self._runtime
-        task = {"task": self.spec.name.text}
         now_ns = runtime.clock.mono_ns()
         lag = self._inputs.lag()
-        return [row | task for one in self._accounts.values() for row in one.rows(runtime.name, now_ns, lag)]
+        return [
+            row
+            for accounts in self._accounts.values()
+            for row in accounts.rows(runtime.name, now_ns, lag, self.spec.name.text)
+        ]
 
     def _over(self) -> NotLeader:
         election = self.spec.name.election

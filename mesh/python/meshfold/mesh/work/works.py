@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.options import ShareOptions
@@ -83,16 +84,16 @@ class Works:
         """Return the terms of the tasks that this node runs."""
         return [term for work in list(self._works.values()) for term in map(work.term, work.running) if term]
 
-    def figures(self) -> list[dict[str, Any]]:
-        """Return a row for each of them. Who may read its journal, which is the `route`, may see it."""
+    def task_rows(self) -> list[TaskRow]:
+        """Return a row for each of them."""
         return [
-            {
-                "route": term.spec.name.journal.text,
-                "work": term.spec.name.work,
-                "task": term.spec.name.task,
-                "counters": {what: term.counters.get(what, 0) for what in COUNTERS},
-                "gauges": term.task.gauges(),
-            }
+            TaskRow(
+                route=term.spec.name.journal.text,
+                work=term.spec.name.work,
+                task=term.spec.name.task,
+                counters={what: term.counters.get(what, 0) for what in COUNTERS},
+                gauges=term.task.gauges(),
+            )
             for term in self.terms()
         ]
 

@@ -4,35 +4,55 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.ops.cli.ask_all import ask_everyone, exit_code, unanswered
+from meshfold.mesh.protocol.call import Answers, Record
+from meshfold.mesh.protocol.node_queries import AUDIT, AskAudit, AuditTail
+from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.lookup.answers import require_answer
+from msgspec import structs
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node import Node
 
 __all__ = ("log",)
 
 COUNT_MAX = 2000
 
 
-def _checked(document: dict[str, Any]) -> dict[str, Any]:
+class _Log(Record, frozen=True):
+    """A log that was verified here."""
+
+    node: str
+    holds: bool
+    broken: str
+    signed_to: int
+    #: see `read_audit`
+    entries: list[dict[str, Any]]
+
+
+class _Logs(Record, frozen=True):
+    logs: list[_Log]
+    holds: bool
+    silent: tuple[str, ...]
+
+
+def _checked(tail: AuditTail) -> _Log:
     """Verify the audit log in a node's answer. The node's own result is not trusted alone."""
     from meshfold.security import read_audit
 
-    lines = [line.encode() for line in document["lines"]]
-    report = read_audit(lines, bytes.fromhex(document["node_pub"]), first=document["first"])
-    return {
-        "node": document["node"],
-        "holds": not report.broken and document["holds"],
-        "broken": report.broken or document["broken"],
-        "signed_to": report.signed_to,
-        "entries": report.entries,
-    }
+    report = read_audit(
+        [line.encode() for line in tail.lines], bytes.fromhex(tail.node_pub), first=tail.first
+    )
+    holds = not report.broken and tail.holds
+    return _Log(tail.node, holds, report.broken or tail.broken, report.signed_to, list(report.entries))
 
 
-def _from_file(path: Path) -> dict[str, Any]:
-    """Read and verify a log on disk. The identity of its node, or the key of a folder of packs, is beside it."""
+def _from_file(path: Path) -> AuditTail:
+    """Read a log on disk. The identity of its node, or the key of a folder of packs, is beside it."""
     from meshfold.security import Identity
 
     try:
@@ -49,8 +69,7 @@ def _from_file(path: Path) -> dict[str, Any]:
             f"cannot read {path}: {error}", fix="name an audit.log in the folder of its node", item=str(path)
         ) from None
     first = path.name == "audit.log" and not path.with_name("audit.log.1").exists()
-    document = {"lines": lines, "first": first, "holds": True, "broken": ""}
-    return _checked(document | {"node": name, "node_pub": key.hex()})
+    return AuditTail(name, key.hex(), lines, first, True, "")
 
 
 @on_mesh
@@ -70,25 +89,26 @@ def log(
     Example: meshfold audit log --refused
     """
 
-    async def work(asking: Any) -> list[dict[str, Any]]:
+    async def work(asking: Node) -> Answers[AuditTail]:
         if node is not None:
-            return [await asking.query("audit", node=node, count=count)]
-        everyone = await ask_everyone(asking, "audit", count=count)
-        silent.extend(everyone.silent)
-        return list(everyone.answers.values())
+            return Answers({node: await asking.query(AUDIT, AskAudit(count), node=node)})
+        return require_answer(await asking.query_all(AUDIT, AskAudit(count)))
 
-    silent: list[str] = []
-    logs = [_from_file(file)] if file is not None else [_checked(one) for one in call.run(work)]
-    for one in logs:
-        one["entries"] = [entry for entry in one["entries"] if not (refused and entry["allowed"])]
-    holds = all(one["holds"] for one in logs)
-    call.emit({"logs": logs, "holds": holds, "silent": silent}, _lines)
-    raise typer.Exit(exit_code(silent, holds=holds))
+    everyone = Answers({"": _from_file(file)}) if file is not None else call.run(work)
+    logs = [
+        structs.replace(
+            whole, entries=[entry for entry in whole.entries if not (refused and entry["allowed"])]
+        )
+        for whole in map(_checked, everyone.answers.values())
+    ]
+    holds = all(checked.holds for checked in logs)
+    call.emit(_Logs(logs, holds, everyone.silent), _lines)
+    raise typer.Exit(exit_code(everyone.silent, holds=holds))
 
 
-def _lines(document: dict[str, Any]) -> list[str]:
-    rows = [(entry["at_ms"], one["node"], entry) for one in document["logs"] for entry in one["entries"]]
-    out = []
+def _lines(document: _Logs) -> list[str]:
+    rows = [(entry["at_ms"], checked.node, entry) for checked in document.logs for entry in checked.entries]
+    out: list[str] = []
     for at_ms, name, entry in sorted(rows, key=lambda row: (row[0], row[1], row[2]["seq"])):
         when = time.strftime("%H:%M:%S", time.localtime(at_ms / 1000))
         said = "allowed" if entry["allowed"] else "REFUSED"
@@ -97,11 +117,11 @@ def _lines(document: dict[str, Any]) -> list[str]:
         out.append(
             f"{when} {name:<10} {said} {what}{times}" + (f": {entry['because']}" if entry["because"] else "")
         )
-    for one in document["logs"]:
+    for checked in document.logs:
         state = (
-            f"holds, signed to entry {one['signed_to']}"
-            if one["holds"]
-            else f"DOES NOT HOLD: {one['broken']}"
+            f"holds, signed to entry {checked.signed_to}"
+            if checked.holds
+            else f"DOES NOT HOLD: {checked.broken}"
         )
-        out.append(f"{one['node']}: {state}")
-    return out + unanswered(document["silent"])
+        out.append(f"{checked.node}: {state}")
+    return out + unanswered(document.silent)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -14,19 +15,18 @@ from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.grants import (
     GRANT_ISSUE,
     GRANT_LIST,
-    GRANT_REVOKE,
     GRANT_SHOW,
     GrantDetails,
     GrantIssued,
-    GrantRevocation,
     GrantRow,
     IssueGrant,
-    RevokeGrant,
     ShowGrant,
 )
+from meshfold.mesh.protocol.node_queries import EXPLAIN, AskExplain
 from meshfold.ops.cli.keys import epochs_of
 from meshfold.ops.cli.options import Call, on_mesh
 from meshfold.ops.cli.support import parse_duration
+from meshfold.ops.lookup.grants import revoke_grant
 
 if TYPE_CHECKING:
     from meshfold.mesh import Node
@@ -325,19 +325,6 @@ def revoke(
     )
 
 
-async def revoke_grant(node: Node, grant_id: str) -> GrantRevocation:
-    """Revoke the grant whose id begins with `grant_id`. Raises as `Administration.change_policy`."""
-    known = (await node.query(GRANT_LIST, NOTHING)).grants
-    matches = [grant.id for grant in known if grant.id.startswith(grant_id)]
-    if len(matches) != 1:
-        raise ConfigError(
-            f"{grant_id!r} names {len(matches)} grants", fix="`meshfold grant ls` lists them", item=grant_id
-        )
-    return await node.admin.change_policy(
-        GRANT_REVOKE, RevokeGrant(matches[0]), lambda _, policy: matches[0] in map(bytes.hex, policy.revoked)
-    )
-
-
 @app.command()
 @on_mesh
 def explain(
@@ -352,7 +339,8 @@ def explain(
     """
     address = pattern_of(route, _action([action]))
 
-    asked = {"route": address, "action": action, "who": node_name}
-    document = call.run(lambda node: node.session.voter_client.ask("explain", asked, 10.0))
-    call.emit(document, lambda answer: [f"{answer['decision']}: {answer['because']}"])
-    raise typer.Exit(0 if document["decision"] == "allowed" else 1)
+    # A voter knows all grants.
+    at_a_voter = dataclasses.replace(EXPLAIN, answered_by="voter")
+    explanation = call.run(lambda node: node.query(at_a_voter, AskExplain(address, action, node_name)))
+    call.emit(explanation, lambda _: [f"{explanation.decision}: {explanation.because}"])
+    raise typer.Exit(0 if explanation.decision == "allowed" else 1)

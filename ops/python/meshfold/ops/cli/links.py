@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from meshfold.core.errors import ConfigError
@@ -18,7 +18,9 @@ from meshfold.ops.cli.support import parse_duration, say
 if TYPE_CHECKING:
     from meshfold.mesh import Node
     from meshfold.mesh.member.context import Context
+    from meshfold.mesh.protocol.link_report import LaneRow, LinkReport
     from meshfold.mesh.sites import LinkFolder, Rules
+    from meshfold.mesh.sites.report import LaneVerdict, LinkVerdict
 
 __all__ = ("app",)
 
@@ -289,34 +291,30 @@ def run(
     call.emit({"links": [sites.status(folder)]}, _status_lines)
 
 
-def _lane(row: dict[str, Any]) -> str:
-    return f"{row['route']} (metadata)" if row["metadata"] else str(row["route"])
+def _lane(row: LaneRow | LaneVerdict) -> str:
+    return f"{row.route} (metadata)" if row.metadata else row.route
 
 
-def _status_lines(document: dict[str, Any]) -> list[str]:
+def _status_lines(document: dict[str, list[LinkReport]]) -> list[str]:
     lines: list[str] = []
     for link in document["links"]:
-        budget = (
-            f"; {link['spent_bytes']:,} of the budget's {link['budget_bytes']:,}"
-            if link["budget_bytes"]
-            else ""
-        )
+        budget = f"; {link.spent_bytes:,} of the budget's {link.budget_bytes:,}" if link.budget_bytes else ""
         lines += [
-            f"{link['site']}: {link['state']}",
-            f"  fingerprint {link['fingerprint'] or 'not known yet'}, ours {link['own_fingerprint']}",
-            f"  invitation {link['invitation']}" + ", blind" * link["blind"],
-            f"  bytes: {link['sent_bytes']:,} sent ({link['repair_bytes']:,} repairs), {link['received_bytes']:,} received{budget}",
+            f"{link.site}: {link.state}",
+            f"  fingerprint {link.fingerprint or 'not known yet'}, ours {link.own_fingerprint}",
+            f"  invitation {link.invitation}" + ", blind" * link.blind,
+            f"  bytes: {link.sent_bytes:,} sent ({link.repair_bytes:,} repairs), {link.received_bytes:,} received{budget}",
         ]
         lines += [
-            f"  {row['direction']:<3} {_lane(row)}: {row['delivered']:,} delivered, {row['backlog']:,} backlog,"
-            f" {row['missed'] + row['skipped']:,} missed, lag {row['lag_s']:.1f} s"
-            + (f"; {row['refused']}" if row["refused"] else "")
-            for row in link["routes"]
+            f"  {row.direction:<3} {_lane(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
+            f" {row.missed + row.skipped:,} missed, lag {row.lag_s:.1f} s"
+            + (f"; {row.refused}" if row.refused else "")
+            for row in link.routes
         ]
-        if link["sender_behind"]:
-            lines.append(f"  {link['site']} reports a backlog that does not arrive in time")
-        lines += [f"  refused messages ({reason}): {count:,}" for reason, count in link["rejected"].items()]
-        lines += [f"  {subject}: {problem}" for subject, problem in link["problems"].items()]
+        if link.sender_behind:
+            lines.append(f"  {link.site} reports a backlog that does not arrive in time")
+        lines += [f"  refused messages ({reason}): {count:,}" for reason, count in link.rejected.items()]
+        lines += [f"  {subject}: {problem}" for subject, problem in link.problems.items()]
     return lines or ["no links; `meshfold link invite` creates one"]
 
 
@@ -332,25 +330,25 @@ def ls(call: Call) -> None:
     call.emit({"links": [status(folder) for folder in _folders(call, None)]}, _status_lines)
 
 
-def _verify_lines(document: dict[str, Any]) -> list[str]:
+def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
     from meshfold.security.identity import utc
 
     lines: list[str] = []
     for link in document["links"]:
-        if not link["routes"]:
-            lines.append(f"{link['site']}: no route was carried yet")
-        for row in link["routes"]:
-            ours = row["ours"]
-            theirs = row["theirs"]
-            when = f"as of {utc(theirs['received_ms'])}" if theirs["received_ms"] else "no checkpoint yet"
+        if not link.routes:
+            lines.append(f"{link.site}: no route was carried yet")
+        for row in link.routes:
+            ours = row.ours
+            theirs = row.theirs
+            when = f"as of {utc(theirs.received_ms)}" if theirs.received_ms else "no checkpoint yet"
             lines += [
-                f"{link['site']} {row['direction']} {_lane(row)}: {row['result']}",
-                f"  here  {ours['digest'][:16]} {ours['events']:,} events, {row['missed']:,} missed",
-                f"  there {theirs['digest'][:16]} {theirs['events']:,} events, {when}",
+                f"{link.site} {row.direction} {_lane(row)}: {row.result}",
+                f"  here  {ours.digest[:16]} {ours.events:,} events, {row.missed:,} missed",
+                f"  there {theirs.digest[:16]} {theirs.events:,} events, {when}",
             ]
             lines += [
-                f"  {one['why']}: events {one['first']} to {one['last']} of {one['producer']}, run {one['incarnation']}"
-                for one in row["events"]
+                f"  {span.why}: events {span.first} to {span.last} of {span.producer}, run {span.incarnation}"
+                for span in row.events
             ]
     return lines or ["no links"]
 
@@ -366,5 +364,5 @@ def verify(call: Call, site: Annotated[str | None, typer.Argument(help="default:
 
     links = [sites.verify(folder) for folder in _folders(call, site)]
     call.emit({"links": links}, _verify_lines)
-    if not links or not all(link["equal"] for link in links):
+    if not links or not all(link.equal for link in links):
         raise typer.Exit(ExitCode.DOES_NOT_HOLD)

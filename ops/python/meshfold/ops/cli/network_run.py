@@ -15,6 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from meshfold.core import Event
 from meshfold.core.actors import Network
 from meshfold.core.errors import EffectDenied
@@ -47,11 +48,8 @@ def joined(
         state_dir=folder,
         wait=math.inf,
     ) as node:
-        runtime = node.session.runtime
         for pack in packs.used_unsigned:
-            runtime.loop.call_soon_threadsafe(
-                runtime.audit.note, node.name, "pack_use", pack, True, "unsigned"
-            )
+            node.admin.note_unsigned_pack(pack)
         yield {"graph": node.graph, "placement": NodePlacement(node)}
 
 
@@ -148,7 +146,7 @@ def _watching(net: Network, as_json: bool) -> Generator[None]:
             while not last:
                 last = over.wait(WATCH_S)
                 if live is None:
-                    put(json.dumps(watch.of_graph(net.graph)) + "\n")
+                    put(json.dumps(msgspec.to_builtins(watch.of_graph(net.graph))) + "\n")
                 else:
                     live.update(screen(watch.of_graph(net.graph)), refresh=True)
 

@@ -8,27 +8,30 @@ import math
 import sys
 import time
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import typer
 from meshfold.core import Graph
-from meshfold.core.errors import MeshfoldError, TooLarge
+from meshfold.core.query import EdgeRow, OperatorRow, Row
 from meshfold.core.query.commands import PAGE_ROWS_MAX
-from meshfold.core.query.rows import EdgeRow, OperatorRow
-from meshfold.ops.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
+from meshfold.mesh.protocol.call import Answers, Record
+from meshfold.mesh.protocol.node_queries import GRAPH
+from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Call
+from meshfold.ops.lookup.answers import not_found, require_answer
+from meshfold.ops.lookup.graph_rows import WIRING, wiring_rows
 from meshfold.ops.terminal import Column, Screen, reasons
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-__all__ = ("Watch", "all_rows", "screen", "watch_mesh")
+if TYPE_CHECKING:
+    from meshfold.mesh.node import Node
 
-_QUERIES: Final = ("topology", "buffer_stats")
-#: Pages of one answer that are read from a node.
-PAGES_MAX: Final = 200
+__all__ = ("Watch", "screen", "watch_mesh")
+
 _COLUMNS: Final = (
     Column("actor", 0, 16, "left"),
     Column("node", 4, 8, "left"),
@@ -38,6 +41,23 @@ _COLUMNS: Final = (
     Column("failed", 3),
     Column("state", 5, 10, "left", "yellow"),
 )
+
+
+class _ActorFigures(Record, frozen=True, kw_only=True):
+    actor: str
+    received: int
+    queued: int
+    failed: int
+    dropped: dict[str, int]
+    dead_letters: int
+    stopped: bool
+    node: str
+    rate_hz: float
+
+
+class _Sample(Record, frozen=True):
+    actors: list[_ActorFigures]
+    silent: list[str]
 
 
 class Watch:
@@ -51,123 +71,110 @@ class Watch:
         self._received: dict[tuple[str, str], int] = {}
         self._at = time.monotonic()
 
-    def of_graph(self, graph: Graph) -> dict[str, Any]:
+    def of_graph(self, graph: Graph) -> _Sample:
         """Take a sample in this process."""
-        rows: list[Any] = []
-        for query in _QUERIES:
-            after = ""
-            while True:
-                page = graph.query(query, limit=PAGE_ROWS_MAX, after=after)
-                rows += msgspec.to_builtins(page.rows)
-                if not (after := page.next or ""):
-                    break
-        return self._sample({"": rows}, [])
+        rows: list[Row] = []
+        for command in WIRING:
+            page = graph.query(command, limit=PAGE_ROWS_MAX)
+            rows += page.rows
+            while page.next:
+                page = graph.query(command, limit=PAGE_ROWS_MAX, after=page.next)
+                rows += page.rows
+        return self._sample(Answers({"": rows}))
 
-    async def of_mesh(self, node: Any) -> dict[str, Any]:
+    async def of_mesh(self, node: Node) -> _Sample:
         """Take a sample of all nodes."""
-        rows: dict[str, list[Any]] = {}
-        silent: list[str] = []
-        for query in _QUERIES:
-            everyone = await ask_everyone(node, query, limit=PAGE_ROWS_MAX)
-            silent += everyone.silent
-            for name, page in everyone.answers.items():
-                try:
-                    rows.setdefault(name, []).extend(await all_rows(node, name, query, page))
-                except MeshfoldError as error:
-                    silent.append(f"{name}: {error}")
-        return self._sample(rows, silent)
+        peers = await node.inspector.peers()
+        return self._sample(
+            require_answer(await peers.each(lambda peer: wiring_rows(partial(peer.ask, GRAPH))))
+        )
 
-    def _sample(self, rows: Mapping[str, list[Any]], silent: list[str]) -> dict[str, Any]:
+    def _sample(self, everyone: Answers[list[Row]]) -> _Sample:
         now = time.monotonic()
-        actors: list[dict[str, Any]] = []
-        for node, own in rows.items():
+        actors: list[_ActorFigures] = []
+        silent = list(everyone.silent)
+        for node, rows in everyone.answers.items():
             try:
-                actors += [
-                    one | {"node": node} for one in _actors(own) if one["actor"].startswith(self._prefix)
-                ]
+                actors += self._actors(node, rows, now - self._at)
             except msgspec.ValidationError as error:
                 silent.append(f"{node}: its answer is not valid: {error}")
-        for one in actors:
-            new = one["received"] - self._received.get((one["node"], one["actor"]), one["received"])
-            one["rate_hz"] = min(max(new, 0), 2**63) / (now - self._at)
-        self._received = {(one["node"], one["actor"]): one["received"] for one in actors}
+        self._received = {(figures.node, figures.actor): figures.received for figures in actors}
         self._at = now
-        return {"actors": actors, "silent": sorted(set(silent))}
+        return _Sample(actors, sorted(silent))
+
+    def _actors(self, node: str, rows: list[Row], seconds: float) -> list[_ActorFigures]:
+        edges: dict[str, list[EdgeRow]] = {}
+        for row in rows:
+            if isinstance(row, EdgeRow):
+                edges.setdefault(row.route, []).append(row)
+        actors: list[_ActorFigures] = []
+        for row in rows:
+            if isinstance(row, OperatorRow) and row.label == "actor" and row.name.startswith(self._prefix):
+                inputs = [
+                    edge for r in row.inputs for edge in edges.get(r, ()) if edge.name.startswith(row.name)
+                ]
+                actors.append(self._figures(node, row, inputs, seconds))
+        return actors
+
+    def _figures(self, node: str, actor: OperatorRow, inputs: list[EdgeRow], seconds: float) -> _ActorFigures:
+        gauges = Counter[str]()
+        for stage in actor.stages:
+            gauges.update(msgspec.convert(stage.get("gauges"), dict[str, int]))
+        received = sum(edge.offered for edge in inputs)
+        new = received - self._received.get((node, actor.name), received)
+        return _ActorFigures(
+            actor=actor.name,
+            received=received,
+            queued=max(gauges["depth"], sum(edge.pending for edge in inputs)),
+            failed=actor.failed,
+            dropped=dict(
+                Counter(actor.dropped) | sum((Counter(edge.dropped) for edge in inputs), Counter[str]())
+            ),
+            dead_letters=gauges["dead"],
+            stopped=bool(gauges["stopped"]),
+            node=node,
+            rate_hz=min(max(new, 0), 2**63) / seconds,
+        )
 
 
-async def all_rows(node: Any, name: str, query: str, page: dict[str, Any]) -> list[Any]:
-    """Return the rows of the first page of a node's answer, and of all further ones."""
-    rows = list(page["rows"])
-    for _ in range(PAGES_MAX):
-        if not page.get("next"):
-            return rows
-        page = await node.query(query, node=name, limit=PAGE_ROWS_MAX, after=page["next"])
-        rows += page["rows"]
-    raise TooLarge(f"its answer has more than {PAGES_MAX} pages", item=query)
-
-
-def _actors(rows: list[Any]) -> list[dict[str, Any]]:
-    edges: dict[str, list[EdgeRow]] = {}
-    for edge in msgspec.convert([row for row in rows if row.get("row") == "EdgeRow"], list[EdgeRow]):
-        edges.setdefault(edge.route, []).append(edge)
-    found: list[dict[str, Any]] = []
-    for actor in msgspec.convert([row for row in rows if row.get("row") == "OperatorRow"], list[OperatorRow]):
-        if actor.label == "actor":
-            gauges: Counter[str] = Counter()
-            for stage in actor.stages:
-                gauges.update(msgspec.convert(stage.get("gauges"), dict[str, int]))
-            inputs = [
-                edge for r in actor.inputs for edge in edges.get(r, ()) if edge.name.startswith(actor.name)
-            ]
-            found.append(
-                {
-                    "actor": actor.name,
-                    "received": sum(edge.offered for edge in inputs),
-                    "queued": max(gauges["depth"], sum(edge.pending for edge in inputs)),
-                    "failed": actor.failed,
-                    "dropped": dict(
-                        Counter(actor.dropped)
-                        | sum((Counter(edge.dropped) for edge in inputs), Counter[str]())
-                    ),
-                    "dead_letters": gauges["dead"],
-                    "stopped": bool(gauges["stopped"]),
-                }
-            )
-    return found
-
-
-def screen(sample: dict[str, Any]) -> Screen:
+def screen(sample: _Sample) -> Screen:
     """Return the table of a sample. Actors with problems come first."""
 
-    def cells(one: dict[str, Any]) -> list[str]:
+    def cells(figures: _ActorFigures) -> list[str]:
         state = (
-            one["stopped"] and "stopped",
-            one["dead_letters"] and f"dead letters {one['dead_letters']}",
-            reasons(one["dropped"]),
+            "stopped" if figures.stopped else "",
+            f"dead letters {figures.dead_letters}" if figures.dead_letters else "",
+            reasons(figures.dropped),
         )
-        counts = (str(one[key]) for key in ("received", "queued", "failed"))
-        return [one["actor"], one["node"], f"{one['rate_hz']:.1f}", *counts, ", ".join(filter(None, state))]
+        counts = map(str, (figures.received, figures.queued, figures.failed))
+        return [
+            figures.actor,
+            figures.node,
+            f"{figures.rate_hz:.1f}",
+            *counts,
+            ", ".join(filter(None, state)),
+        ]
 
-    rows = [cells(one) for one in sorted(sample["actors"], key=lambda one: not one["failed"])]
-    return Screen(_COLUMNS, rows, [Text(line, style="yellow") for line in unanswered(sample["silent"])])
+    rows = [cells(figures) for figures in sorted(sample.actors, key=lambda figures: not figures.failed)]
+    return Screen(_COLUMNS, rows, [Text(line, style="yellow") for line in unanswered(sample.silent)])
 
 
 def watch_mesh(call: Call, network: str, every_s: float, for_s: float | None) -> None:
     """Run `meshfold network watch`."""
     watch = Watch(network)
 
-    async def once(node: Any) -> dict[str, Any]:
+    async def once(node: Node) -> _Sample:
         first = await watch.of_mesh(node)
-        if not first["actors"]:
+        if not first.actors:
             raise not_found(
                 f"network {network}".strip(),
-                first["silent"],
+                first.silent,
                 "start it with `meshfold network run FILE --node NAME`",
             )
         await asyncio.sleep(every_s)
         return await watch.of_mesh(node)
 
-    async def live(node: Any) -> None:
+    async def live(node: Node) -> None:
         end = time.monotonic() + (for_s or math.inf)
         with Live(screen(await once(node)), auto_refresh=False) as view:
             while time.monotonic() < end:
@@ -180,10 +187,10 @@ def watch_mesh(call: Call, network: str, every_s: float, for_s: float | None) ->
         return
     sample = call.run(once)
     call.emit(sample, _lines)
-    raise typer.Exit(exit_code(sample["silent"]))
+    raise typer.Exit(exit_code(sample.silent))
 
 
-def _lines(sample: dict[str, Any]) -> list[str]:
+def _lines(sample: _Sample) -> list[str]:
     console = Console(width=1000, height=sys.maxsize, color_system=None)
     with console.capture() as captured:
         console.print(screen(sample))

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from meshfold.core import escape_token
-from meshfold.core.errors import ConfigError, MeshfoldError
+from meshfold.core.errors import ConfigError, MeshfoldError, WiringError
 from meshfold.mesh.base.files import read_named_text
 from meshfold.mesh.base.folders import FolderLock, state_folder
 from meshfold.mesh.member.config import NodeSettings, configured_login, configured_tls, load_settings
@@ -21,6 +21,7 @@ from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.runner import App, load_app, run_node
+from meshfold.mesh.protocol.report import Report
 from meshfold.ops.cli.support import configure_logs, say
 from meshfold.security import Identity
 from meshfold.security.join import TOKEN_TEXT_MAX
@@ -71,8 +72,14 @@ async def _run(
     node: Node | None = None
     started = asyncio.Event()
 
-    async def vitals() -> dict[str, dict[str, Any] | None]:
-        return {} if node is None else {node.name: node.vitals()}
+    async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
+        if node is None:
+            return {}
+        try:
+            return {node.name: await node.report(*sections)}
+        except WiringError:
+            # It is not connected.
+            return {node.name: None}
 
     async def ready(running: Node) -> None:
         announced.save()
@@ -83,7 +90,7 @@ async def _run(
         if settings.health_listen is not None:
             from meshfold.mesh.telemetry.health_pages import serve_health
 
-            server = serve_health(settings.health_listen, vitals, started.is_set)
+            server = serve_health(settings.health_listen, reports, started.is_set)
             stack.push_async_callback(asyncio.to_thread, server.close)
             say(f"health on http://{server.address}/readyz?verbose")
         if not (folder / "context.json").exists() and not MemberFolder.exists(folder):

@@ -4,35 +4,41 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
 from meshfold.core.errors import WiringError
-from meshfold.core.query import COMMANDS, command_of
+from meshfold.core.query import COMMANDS, Answer, Row
+from meshfold.mesh.protocol.call import Answers
+from meshfold.mesh.protocol.named_queries import named_query
+from meshfold.mesh.protocol.route_rows import Rows
 from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Call, on_mesh
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node import Node
 
 __all__ = ("arguments", "query", "rows_text")
 
 TIMEOUT_S = 30.0
 
 
-def arguments(pairs: Iterable[str]) -> dict[str, Any]:
+def arguments(pairs: Iterable[str]) -> dict[str, int | str]:
     """Parse `key=value` arguments. Integers become numbers, everything else stays text.
 
     :raises WiringError: for an argument without `=`, or a repeated key
     """
-    found: dict[str, Any] = {}
+    parsed: dict[str, int | str] = {}
     for pair in pairs:
         key, equals, text = pair.partition("=")
-        if not equals or not key or key in found:
-            what = "is repeated" if key in found else "is not key=value"
+        if not equals or not key or key in parsed:
+            what = "is repeated" if key in parsed else "is not key=value"
             raise WiringError(
                 f"{pair[:60]!r} {what}", fix="write fields as route=OWNER/FAMILY/STREAM", item=pair
             )
-        found[key] = int(text) if text.removeprefix("-").isdecimal() else text
-    return found
+        parsed[key] = int(text) if text.removeprefix("-").isdecimal() else text
+    return parsed
 
 
 @on_mesh
@@ -54,50 +60,53 @@ def query(
 
     Example: meshfold query describe route=edge/host/cpu --node edge
     """
-    asked = arguments(fields or [])
     # Report an invalid query before any node is asked.
-    checked = command_of(command, asked)
+    query, request = named_query(
+        command, {"limit": limit, "after": after, "task": task, **arguments(fields or [])}
+    )
     if after and node is None:
         raise WiringError("a query to all nodes has no next page", fix="name one with --node", item="after")
-    if task is not None:
+    if task is not None and node is None:
+        raise WiringError("a task runs on one node", fix="name it with --node", item="task")
+
+    async def work(member: Node) -> Answers[object]:
         if node is None:
-            raise WiringError("a task runs on one node", fix="name it with --node", item="task")
-        asked["task"] = task
-    paging = {"limit": limit, "after": after} if command not in ("catalog", "latest", "trace") else {}
+            return await member.query_all(query, request, timeout=TIMEOUT_S)
+        return Answers({node: await member.query(query, request, node=node, timeout=TIMEOUT_S)})
 
-    async def work(member: Any) -> dict[str, Any]:
-        name = msgspec.to_builtins(checked)["command"]
-        return dict(await member.query(name, node=node, timeout=TIMEOUT_S, **asked, **paging))
+    everyone = call.run(work)
+    document = (
+        everyone.answers[node]
+        if node is not None
+        else {"answers": everyone.answers, "silent": everyone.silent}
+    )
+    call.emit(document, lambda _: rows_text(everyone))
+    raise typer.Exit(exit_code(everyone.silent, holds=bool(everyone.answers)))
 
-    document = call.run(work)
-    call.emit(document, lambda found: rows_text(found, node))
-    answered = document if node is not None else document["answers"]
-    raise typer.Exit(exit_code(document.get("silent", ()) if node is None else (), holds=bool(answered)))
 
-
-def rows_text(document: dict[str, Any], node: str | None) -> list[str]:
+def rows_text(everyone: Answers[object]) -> list[str]:
     """Return the rows as lines, grouped by node."""
-    answers = {node: document} if node is not None else document.get("answers", {})
     lines: list[str] = []
-    for name, answer in answers.items():
+    for name, answer in everyone.answers.items():
         lines.append(f"{name}:")
-        rows = answer.get("rows")
-        lines += [f"  {_row(row)}" for row in rows] if rows is not None else [f"  {_plain(answer)}"]
-        if answer.get("error"):
-            lines.append(f"  {answer['error']}: {answer.get('message', '')}")
-        if answer.get("next"):
-            lines.append(f"  more: --node {name} --after {json.dumps(answer['next'])}")
-    lines += unanswered(document.get("silent", [])) if node is None else []
-    return lines
+        if isinstance(answer, Answer):
+            lines += [f"  {_row(row)}" for row in answer.rows]
+            lines += [f"  {answer.error}: {answer.message}"] if answer.error else []
+        else:
+            lines.append(f"  {_plain(answer)}")
+        if isinstance(answer, Answer | Rows) and answer.next:
+            lines.append(f"  more: --node {name} --after {json.dumps(answer.next)}")
+    return lines + unanswered(everyone.silent)
 
 
-def _row(row: dict[str, Any]) -> str:
-    kind = str(row.get("row", "")).removesuffix("Row").lower()
+def _row(row: Row) -> str:
+    kind = type(row).__name__.removesuffix("Row").lower()
+    fields = msgspec.to_builtins(row)
     said = " ".join(
-        f"{key}={_plain(value)}" for key, value in row.items() if key != "row" and value is not None
+        f"{key}={_plain(value)}" for key, value in fields.items() if key != "row" and value is not None
     )
     return f"{kind:<10} {said}"
 
 
-def _plain(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
+def _plain(value: object) -> str:
+    return value if isinstance(value, str) else json.dumps(msgspec.to_builtins(value), ensure_ascii=False)

@@ -8,7 +8,6 @@ import json
 import sys
 import time
 from collections.abc import AsyncIterator
-from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -16,15 +15,38 @@ import typer
 from meshfold.core import Action, Address, Route, Schema, event_document
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, EncodeError, MeshfoldError
-from meshfold.mesh.protocol.flow_totals import backlog_text, backlogs_of, behind_text, reader_of, totals_of
-from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STATE, AskState, Purge, RouteState
-from meshfold.ops.cli.ask_all import ask_everyone, exit_code, not_found, unanswered
+from meshfold.core.model.event import queried_event
+from meshfold.mesh.protocol.call import Record
+from meshfold.mesh.protocol.flow_totals import (
+    ACCOUNTING,
+    Backlog,
+    Totals,
+    audit_of,
+    behind_text,
+    reader_of,
+    totals_of,
+)
+from meshfold.mesh.protocol.node_queries import LATEST, AskLatest, QueriedEvent
+from meshfold.mesh.protocol.route_rows import AskRows
+from meshfold.mesh.protocol.store import DURABLE_PURGE, Purge, Retention
+from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.lookup.answers import require_answer
+from meshfold.ops.lookup.routes import (
+    LOAD_S,
+    MeshRoute,
+    catalog_of,
+    describe_route,
+    find_route,
+    read_arguments,
+    stored_if_known,
+    stored_state,
+)
 
 if TYPE_CHECKING:
-    from meshfold.mesh import Node
+    from meshfold.mesh.node import Node
 
-__all__ = ("LOAD_S", "app", "find_route")
+__all__ = ("app",)
 
 #: Schemas of a new route made by `route publish`. JSON has no bytes.
 SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
@@ -34,156 +56,112 @@ NOTES = {
     "live": " (whether a plain `node.read` gets its events)",
     "stored": " (of all runs; an outage can add repeats, which readers skip)",
 }
-ASK_S = 3.0
-#: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
-SEARCH_BYTES_MAX = 2 * 1024 * 1024
-#: Seconds to wait for stored values.
-LOAD_S = 30.0
 LINE_CHARS_MAX = 1024 * 1024
 RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
 app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write.")
 
 
-async def _catalog(node: Any) -> dict[str, Any]:
-    """Return `routes`, and `silent`, the nodes that did not answer.
-
-    A route has its `owners`, with the events that each has published, its `readers`, and the nodes that have it but keep it `local`.
-    Its other fields are those of the busiest owner.
-    """
-    everyone = await ask_everyone(node, "catalog")
-    rows = [row | {"node": name} for name, answer in everyone.answers.items() for row in answer["routes"]]
-    rows.sort(key=lambda row: (row["address"], row["direction"] == "share", row["published"]))
-    routes: list[dict[str, Any]] = []
-    for _, group in groupby(rows, lambda row: row["address"]):
-        same = list(group)
-        owners = {row["node"]: row["published"] for row in same if row["direction"] == "share"}
-        readers = sorted(row["node"] for row in same if row["direction"] == "read")
-        local = sorted(row["node"] for row in same if row["direction"] == "local")
-        routes.append(same[-1] | {"owners": owners, "readers": readers} | ({"local": local} if local else {}))
-    return {"routes": routes, "silent": list(everyone.silent)}
+class _StoredSize(Record, frozen=True):
+    events: int
+    size_bytes: int
 
 
-async def _find(node: Any, text: str) -> dict[str, Any]:
-    """A route as its owner describes it. A durable route is also found while the owner is offline."""
-    address = Address.parse(text)
-    catalog = await _catalog(node)
-    for row in catalog["routes"]:
-        if row["address"] == address.text:
-            return dict(row) | {"silent": catalog["silent"]}
-    if not (state := await _stored(node, text)):
-        raise not_found(f"route {text}", catalog["silent"], "`meshfold route ls` lists them")
-    return {
-        "route": address.short,
-        "address": address.text,
-        "schema": state.schema,
-        "secrecy": state.secrecy,
-        "node": None,
-        "owners": {},
-        "silent": catalog["silent"],
-    }
+class _Shown(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """What `route show` adds to a `MeshRoute`."""
+
+    contract: str | None = None
+    keep: Retention | None = None
+    stored: _StoredSize | None = None
+    readers: dict[str, Totals]
+    outboxes: list[Backlog]
+    silent: list[str]
 
 
-async def _stored(node: Node, text: str) -> RouteState | None:
-    """What the voters know of a durable route; None for another route, or if they do not say."""
-    try:
-        async with asyncio.timeout(2 * ASK_S):
-            return (await node.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
-    except (MeshfoldError, TimeoutError):
-        return None
+class _Published(Record, frozen=True, omit_defaults=True):
+    route: str
+    events: list[str]
+    #: for a request route
+    writes: list[dict[str, str]] | None = None
 
 
-async def _describe(node: Any, text: str) -> dict[str, Any]:
-    """A route and its store."""
-    row = await _find(node, text)
-    if row.get("direction") == "read":
+async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
+    """Return a route, and its store and readers."""
+    route, _ = await describe_route(node, text)
+    if route.direction == "read":
         # Only a reader has described it.
-        row = {key: row[key] for key in row if key not in ("direction", "live", "published")} | {"node": None}
-    if not (state := await _stored(node, text)):
-        return row
-    stored = {"events": state.events, "size_bytes": state.size_bytes}
-    return row | {"contract": state.contract, "keep": msgspec.to_builtins(state.retention), "stored": stored}
+        route = msgspec.structs.replace(route, direction=None, live=None, published=None, node=None)
+    stored = await stored_if_known(node, text)
+    audit = audit_of(require_answer(await node.inspector.rows(AskRows(ACCOUNTING, [route.route]))))
+    flow = [row for row in audit.routes if row.route == route.route]
+    queues = [row for row in audit.local if row.route == route.route]
+    readers = {
+        reader: totals_of(
+            [row for row in flow if reader_of(row) == reader],
+            [row for row in queues if reader_of(row) == reader],
+        )
+        for reader in dict.fromkeys(map(reader_of, flow))
+    }
+    outboxes = [backlog for backlog in audit.outboxes if backlog.route == route.route]
+    shown = _Shown(readers=readers, outboxes=outboxes, silent=audit.silent)
+    if stored is not None:
+        size = _StoredSize(stored.events, stored.size_bytes)
+        shown = msgspec.structs.replace(shown, contract=stored.contract, keep=stored.retention, stored=size)
+    return route, shown
 
 
-async def _with_readers(node: Any, text: str) -> dict[str, Any]:
-    found = await _describe(node, text)
-    everyone = await ask_everyone(node, "flow", only=found["route"])
-    rows: dict[str, list[dict[str, Any]]] = {}
-    local: dict[str, list[dict[str, Any]]] = {}
-    for name, answer in everyone.answers.items():
-        for by_reader, own in ((rows, answer["routes"]), (local, answer.get("local", ()))):
-            for row in own:
-                if row["route"] == found["route"]:
-                    by_reader.setdefault(reader_of(name, row), []).append(row)
-    readers = {name: totals_of(own, local.get(name, ())) for name, own in rows.items()}
-    outboxes = [row for row in backlogs_of(everyone.answers) if row["route"] == found["route"]]
-    return found | {"readers": readers, "outboxes": outboxes, "silent": list(everyone.silent)}
-
-
-def _route_lines(found: dict[str, Any]) -> list[str]:
+def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
     readers = [
-        f"reader {name}: {one['rate_hz']:.1f}/s, {one['pending']} waiting, {one['lost']} lost"
-        + (" + an unknown tail (a producer has ended or is silent)" if one["unknown_tail"] else "")
-        + (f", reads the store {behind_text(one)}" if behind_text(one) else "")
-        for name, one in found["readers"].items()
+        f"reader {name}: {totals.rate_hz:.1f}/s, {totals.pending} waiting, {totals.lost} lost"
+        + (" + an unknown tail (a producer has ended or is silent)" if totals.unknown_tail else "")
+        + (f", reads the store {behind_text(totals)}" if behind_text(totals) else "")
+        for name, totals in shown.readers.items()
     ]
+    fields = msgspec.to_builtins(route) | msgspec.to_builtins(shown)
     return [
         *(
             f"{key}: {json.dumps(value)}{NOTES.get(key, '')}"
-            for key, value in found.items()
+            for key, value in fields.items()
             if key not in ("readers", "outboxes", "silent")
         ),
         *(readers or ["no reader reports events"]),
-        *map(backlog_text, found["outboxes"]),
-        *unanswered(found["silent"]),
+        *(backlog.text for backlog in shown.outboxes),
+        *unanswered(shown.silent),
     ]
 
 
-async def find_route(node: Any, text: str) -> tuple[Route[Any], dict[str, Any]]:
-    """Return a route with the schema that its owner names, and the options of `Node.read` that give its current values."""
-    row = await _find(node, text)
-    is_live = row["owners"] and row["published"] and row.get("live", True)
-    state = None if is_live else await _stored(node, text)
-    return _route_of(row), _read_options(state) if state else {}
+async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
+    """The latest event at the owners; if they have none, in the store, or else at a node that reads the route."""
 
+    async def ask(*names: str) -> QueriedEvent | None:
+        answers = await all_of(node.query(LATEST, AskLatest(route.address), node=name) for name in names)
+        events = (answer.event for answer in answers if answer.event is not None)
+        return max(events, key=lambda event: (event.time, event.seq), default=None)
 
-def _route_of(row: dict[str, Any]) -> Route[Any]:
-    return Route(Address.parse(row["address"]), Schema.from_descriptor(row["schema"]), row["secrecy"])
-
-
-def _read_options(state: RouteState) -> dict[str, Any]:
-    is_short = state.contract == "latest" or state.size_bytes <= SEARCH_BYTES_MAX
-    return {"contract": "latest"} if is_short else {"since": "last"}
-
-
-async def _latest_events(node: Any, row: dict[str, Any]) -> list[dict[str, Any]]:
-    """The latest events at the owners; if they have none, in the store, or else at a node that reads the route."""
-    text = row["address"]
-
-    async def ask(*names: str) -> list[dict[str, Any]]:
-        answers = await all_of(node.query("latest", node=name, route=text) for name in names)
-        return [answer["event"] for answer in answers if answer["event"]]
-
-    if events := await ask(*row["owners"]):
-        return events
+    if event := await ask(*route.owners):
+        return event
     try:
-        state = (await node.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
+        stored = await stored_state(node, route.address)
     except MeshfoldError:
         # Without the voters, nobody can say that there is no event.
-        if row["node"] and (events := await ask(row["node"])):
-            return events
+        if route.node and (event := await ask(route.node)):
+            return event
         raise
-    if not state:
-        return await ask(row["node"]) if row["node"] else []
-    route = _route_of(row)
-    node.session.runtime.require(Action.PAYLOAD_OPEN, route)
-    await node.read(route, **_read_options(state)).ready(LOAD_S)
-    return [event_document(event) for event in node.graph.latest_by_key(route).values()]
+    if stored is None:
+        return await ask(route.node) if route.node else None
+    r = route.as_route()
+    node.inspector.require(Action.PAYLOAD_OPEN, r)
+    await node.read(r, **read_arguments(stored)).ready(LOAD_S)
+    newest = max(
+        node.graph.latest_by_key(r).values(), key=lambda event: (event.time, event.seq), default=None
+    )
+    return None if newest is None else msgspec.convert(queried_event(newest), QueriedEvent)
 
 
-def _owners(row: dict[str, Any]) -> str:
-    if row["direction"] == "local":
-        return f"{', '.join(row['local'])} (not shared)"
-    return ", ".join(row["owners"]) or "(no owner answers)"
+def _catalog_line(route: MeshRoute) -> str:
+    owners = ", ".join(route.owners) or "(no owner answers)"
+    if route.direction == "local":
+        owners = f"{', '.join(route.local)} (not shared)"
+    return f"{route.route:<32} {route.schema.get('name')!s:<16} {owners}"
 
 
 @app.command("ls")
@@ -193,15 +171,9 @@ def ls(call: Call) -> None:
 
     Example: meshfold route ls
     """
-    catalog = call.run(_catalog)
-    call.emit(
-        catalog,
-        lambda found: [
-            *(f"{r['route']:<32} {r['schema']['name']:<16} {_owners(r)}" for r in found["routes"]),
-            *unanswered(found["silent"]),
-        ],
-    )
-    raise typer.Exit(exit_code(catalog["silent"]))
+    catalog = call.run(catalog_of)
+    call.emit(catalog, lambda _: [*map(_catalog_line, catalog.routes), *unanswered(catalog.silent)])
+    raise typer.Exit(exit_code(catalog.silent))
 
 
 @app.command()
@@ -214,9 +186,11 @@ def show(call: Call, route: RouteText) -> None:
     Example: meshfold route show edge/host/cpu
     """
     Address.parse(route)
-    found = call.run(lambda node: _with_readers(node, route))
-    call.emit(found, _route_lines)
-    raise typer.Exit(exit_code(found["silent"]))
+    described, shown = call.run(lambda node: _show(node, route))
+    call.emit(
+        msgspec.to_builtins(described) | msgspec.to_builtins(shown), lambda _: _route_lines(described, shown)
+    )
+    raise typer.Exit(exit_code(shown.silent))
 
 
 @app.command()
@@ -246,34 +220,35 @@ def purge(
 def latest(call: Call, route: RouteText) -> None:
     """The latest event of a route, by its time if several nodes publish. It is one event, also if the route has many keys.
 
+    Of a value of more than 64 KiB it shows only the size.
+
     Exit code 1 if there is none, or if its owner may be among the nodes that did not answer.
 
     Example: meshfold route latest edge/host/memory --json
     """
     Address.parse(route)
 
-    async def work(node: Any) -> tuple[list[dict[str, Any]], list[str]]:
-        row = await _find(node, route)
-        return await _latest_events(node, row), [] if row["owners"] else row["silent"]
+    async def work(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...]]:
+        described, silent = await describe_route(node, route)
+        return await _latest_event(node, described), () if described.owners else silent
 
-    events, silent = call.run(work)
-    event = max(events, key=lambda event: (event.get("time") or 0, event["seq"]), default=None)
+    event, silent = call.run(work)
     nothing = "the nodes that answered have no event" if silent else "no event is retained or stored"
-    call.emit(event, lambda found: [_line(found) + _age(found) if found else nothing, *unanswered(silent)])
+    call.emit(event, lambda _: [_line(event) + _age(event) if event else nothing, *unanswered(silent)])
     raise typer.Exit(exit_code(silent, holds=event is not None))
 
 
-def _age(event: dict[str, Any]) -> str:
+def _age(event: QueriedEvent) -> str:
     """By the event's own time. Its `ingest_time` may be when this command read it from the store."""
-    at_ns = event.get("time")
-    if not isinstance(at_ns, int):
-        return "  (age unknown)"
-    return f"  ({round((time.time_ns() - at_ns) / 1e9)} s old)"
+    return f"  ({round((time.time_ns() - event.time) / 1e9)} s old)"
 
 
-def _line(event: dict[str, Any]) -> str:
-    key = "" if event.get("key") is None else f"  key {json.dumps(event['key'])}"
-    return f"{event['route']} #{event['seq']} {json.dumps(event['value'])}{key}"
+def _line(event: QueriedEvent) -> str:
+    key = "" if event.key is None else f"  key {json.dumps(event.key)}"
+    value = json.dumps(event.value)
+    if event.omitted_bytes is not None:
+        value = f"({event.omitted_bytes} bytes; `meshfold route watch` prints whole values)"
+    return f"{event.route} #{event.seq} {value}{key}"
 
 
 @app.command()
@@ -289,7 +264,7 @@ def watch(
     """
     Address.parse(route)
 
-    async def work(node: Any) -> None:
+    async def work(node: Node) -> None:
         r, options = await find_route(node, route)
         stream = node.graph.stream(r)
         bridge = node.read(r, **options)
@@ -298,7 +273,9 @@ def watch(
         seen = 0
         async for event in stream:
             document = event_document(event)
-            sys.stdout.write((json.dumps(document) if call.as_json else _line(document)) + "\n")
+            sys.stdout.write(
+                (json.dumps(document) if call.as_json else _line(QueriedEvent(**document))) + "\n"
+            )
             sys.stdout.flush()
             seen += 1
             if seen == count:
@@ -335,7 +312,7 @@ def publish(
     if value != "-":
         _value(value, "the value")
 
-    async def work(node: Any) -> dict[str, Any]:
+    async def work(node: Node) -> _Published:
         rows: list[dict[str, str]] = []
         r: Route[Any] | None = None
         async with contextlib.AsyncExitStack() as stack:
@@ -352,16 +329,16 @@ def publish(
                 if not call.as_json:
                     sys.stdout.write(" ".join(rows[-1].values()) + "\n")
                     sys.stdout.flush()
-        found: dict[str, Any] = {"route": address.short, "events": [row["event"] for row in rows]}
-        return found | ({"writes": rows} if address.variant == "request" else {})
+        writes = rows if address.variant == "request" else None
+        return _Published(address.short, [row["event"] for row in rows], writes)
 
-    found = call.run(work, publishing=True)
-    call.emit(found, lambda _: [])
-    applied = all(row["state"] in ("acknowledged", "reported") for row in found.get("writes", ()))
+    published = call.run(work, publishing=True)
+    call.emit(published, lambda _: [])
+    applied = all(row["state"] in ("acknowledged", "reported") for row in published.writes or ())
     raise typer.Exit(exit_code((), holds=applied))
 
 
-async def _put(node: Any, r: Route[Any], item: Any) -> dict[str, str]:
+async def _put(node: Node, r: Route[Any], item: Any) -> dict[str, str]:
     """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
     if r.addr.variant != "request":
         return {"event": (await node.graph.apublish(r, item)).id}
@@ -398,16 +375,14 @@ def _value(text: str, where: str) -> Any:
         ) from None
 
 
-async def _outgoing(node: Any, address: Address, schema: str | None, first: Any) -> Route[Any]:
+async def _outgoing(node: Node, address: Address, schema: str | None, first: Any) -> Route[Any]:
     """Return the route from the catalog. A new route gets the given schema, or that of the first value."""
-    if address.variant != "request" and await _stored(node, address.text):
+    if address.variant != "request" and await stored_if_known(node, address.text):
         raise ConfigError(
             f"{address.short} is durable, and this command does not store events",
             fix="publish from a program that shares the route with its contract",
             item=address.short,
         )
-    catalog = await _catalog(node)
-    known = {row["address"]: row for row in catalog["routes"]}.get(address.text)
-    if known is not None:
-        return _route_of(known)
+    if known := (await catalog_of(node, address)).routes:
+        return known[0].as_route()
     return Route(address, Schema.of(SCHEMAS[schema] if schema else type(first)), "sealed")

@@ -3,30 +3,31 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from meshfold.core import Address, parse_event_id
 from meshfold.core.errors import WiringError
-from meshfold.mesh.telemetry import merge
-from meshfold.ops.cli.ask_all import ask_everyone, exit_code, unanswered
+from meshfold.mesh.protocol.traces import AskTrace, Span, Trace
+from meshfold.ops.cli.ask_all import exit_code, unanswered
 from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.lookup.traces import find_spans
 
-__all__ = ("find_spans", "trace", "trace_query", "tree")
+__all__ = ("trace", "trace_query", "tree")
 
 
-def trace_query(text: str) -> dict[str, str]:
-    """Return the arguments of the `trace` query for a trace id, an event id or a route.
+def trace_query(text: str) -> AskTrace:
+    """Return the request for a trace id, an event id or a route.
 
     :raises WiringError: if the text is none of these
     """
     if re.fullmatch("[0-9a-f]{32}", text):
-        return {"trace": text}
+        return AskTrace(trace=text)
     try:
         parse_event_id(text)
-        return {"event": text}
+        return AskTrace(event=text)
     except WiringError:
-        return {"route": Address.parse(text).short}
+        return AskTrace(route=Address.parse(text).short)
 
 
 @on_mesh
@@ -40,37 +41,21 @@ def trace(
     """
     asked = trace_query(what)
     document = call.run(lambda node: find_spans(node, asked))
-    silent = document["silent"]
+    silent = document.silent
     nobody = f"no node {'that answered ' if silent else ''}remembers a trace of {what}"
-    call.emit(document, lambda found: [*(tree(found) or [nobody]), *unanswered(silent)])
-    raise typer.Exit(exit_code(silent, holds=bool(document["spans"])))
+    call.emit(document, lambda _: [*(tree(document) or [nobody]), *unanswered(silent)])
+    raise typer.Exit(exit_code(silent, holds=bool(document.spans)))
 
 
-async def find_spans(node: Any, asked: dict[str, str]) -> dict[str, Any]:
-    """Return the spans that all nodes have of a trace. `asked` is a result of `trace_query`."""
-    first = await ask_everyone(node, "trace", **asked)
-    # For a route, several nodes may answer with different events. Take the newest.
-    newest = max(
-        (one for one in first.answers.values() if one["spans"]),
-        key=lambda one: one["spans"][0]["start_ns"],
-        default=None,
-    )
-    if newest is None:
-        return {"trace_id": None, "event": None, "spans": [], "silent": list(first.silent)}
-    everyone = await ask_everyone(node, "trace", trace=newest["trace_id"])
-    merged = merge(newest["trace_id"], everyone.answers.values())
-    return {**merged, "event": newest["event"], "silent": list(everyone.silent)}
-
-
-def tree(document: dict[str, Any]) -> list[str]:
+def tree(document: Trace) -> list[str]:
     """Return the spans as a tree of lines. Times are relative to the start of the trace."""
-    spans = document["spans"]
-    known = {span["span_id"] for span in spans}
-    begin = min((span["start_ns"] for span in spans), default=0)
-    children: dict[str | None, list[dict[str, Any]]] = {}
+    spans = document.spans
+    known = {span.span_id for span in spans}
+    begin = min((span.start_ns for span in spans), default=0)
+    children: dict[str | None, list[Span]] = {}
     for span in spans:
         # A span whose parent is unknown is a root.
-        children.setdefault(span["parent"] if span["parent"] in known else None, []).append(span)
+        children.setdefault(span.parent if span.parent in known else None, []).append(span)
     lines: list[str] = []
     while children:
         # The spans of a cycle name each other as parents. Take one of them as a root.
@@ -80,14 +65,14 @@ def tree(document: dict[str, Any]) -> list[str]:
         while waiting:
             span, depth = waiting.pop()
             lines.append(_line(span, depth, begin))
-            waiting += [(below, depth + 1) for below in reversed(children.pop(span["span_id"], ()))]
-    return [f"trace {document['trace_id']}", *lines] if spans else []
+            waiting += [(below, depth + 1) for below in reversed(children.pop(span.span_id, ()))]
+    return [f"trace {document.trace_id}", *lines] if spans else []
 
 
-def _line(span: dict[str, Any], depth: int, begin: int) -> str:
-    at_ms = (span["start_ns"] - begin) / 1e6
-    took_ms = (span["end_ns"] - span["start_ns"]) / 1e6
-    notes = [f"{len(span['links'])} linked"] if span["links"] else []
-    notes += [span["error"]] if span["error"] else []
+def _line(span: Span, depth: int, begin: int) -> str:
+    at_ms = (span.start_ns - begin) / 1e6
+    took_ms = (span.end_ns - span.start_ns) / 1e6
+    notes = [f"{len(span.links)} linked"] if span.links else []
+    notes += [span.error] if span.error else []
     said = f"  ({', '.join(notes)})" if notes else ""
-    return f"{at_ms:9.3f} ms  {took_ms:8.3f} ms  {'  ' * depth}{span['service']}: {span['name']}{said}"
+    return f"{at_ms:9.3f} ms  {took_ms:8.3f} ms  {'  ' * depth}{span.service}: {span.name}{said}"

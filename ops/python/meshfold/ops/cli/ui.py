@@ -10,7 +10,7 @@ import socket
 import sys
 import threading
 from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 from meshfold.ops.cli.options import Call, on_mesh
@@ -19,6 +19,7 @@ from meshfold.ops.console.listener import listen_on
 
 if TYPE_CHECKING:
     from meshfold.mesh.member.context import Context
+    from meshfold.mesh.node import Node
 
 __all__ = ("ANY_PORT", "console_of", "ui")
 
@@ -36,7 +37,7 @@ def ui(
     Example: meshfold ui --listen 127.0.0.1:7400
     """
 
-    async def work(node: Any) -> None:
+    async def work(node: Node) -> None:
         from meshfold.ops.console.server import serve
 
         stop = asyncio.Event()

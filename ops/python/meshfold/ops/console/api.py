@@ -6,7 +6,7 @@ The session key travels in the Authorization header. A cookie would also be sent
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Container
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 from meshfold.core.errors import GrantDenied, MeshfoldError
 from meshfold.mesh.node import Node
-from meshfold.ops.console.feeds import ACTIONS, Feed
+from meshfold.ops.console.feeds import ACTIONS, Document, Feed
 from meshfold.ops.console.logins import Logins
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -66,7 +66,7 @@ class Api:
         self._on_login()
         return JSONResponse({"key": key})
 
-    def _admit(self, request: Request, known: dict[str, Any]) -> tuple[str, str]:
+    def _admit(self, request: Request, known: Container[str]) -> tuple[str, str]:
         """Return the name and the subject of a request of a session."""
         if not self._logins.knows(_bearer(request)):
             raise HTTPException(HTTPStatus.UNAUTHORIZED)
@@ -81,7 +81,7 @@ class Api:
     async def _act(self, request: Request) -> Response:
         name, subject = self._admit(request, ACTIONS)
         try:
-            return JSONResponse(await ACTIONS[name](self._node, subject))
+            return JSONResponse(msgspec.to_builtins(await ACTIONS[name](self._node, subject)))
         except MeshfoldError as error:
             status = HTTPStatus.FORBIDDEN if isinstance(error, GrantDenied) else HTTPStatus.CONFLICT
             return JSONResponse({"error": str(error)}, status)
@@ -91,14 +91,17 @@ def _bearer(request: Request) -> str:
     return request.headers.get("authorization", "").removeprefix("Bearer ")
 
 
-async def _changes(documents: AsyncGenerator[dict[str, Any]]) -> AsyncGenerator[bytes]:
+async def _changes(documents: AsyncGenerator[Document]) -> AsyncGenerator[bytes]:
     """Yield a line for each document, with the fields that changed or are gone. An error is the last line."""
     sent: dict[str, Any] = {}
     try:
         async with contextlib.aclosing(documents):
             async for document in documents:
-                changed = {key: part for key, part in document.items() if sent.get(key) is not part}
-                yield msgspec.json.encode({"set": changed, "gone": list(sent.keys() - document)}) + b"\n"
-                sent = document
+                parts = document if isinstance(document, dict) else msgspec.structs.asdict(document)
+                changed = {
+                    key: part for key, part in parts.items() if key not in sent or sent[key] is not part
+                }
+                yield msgspec.json.encode({"set": changed, "gone": list(sent.keys() - parts)}) + b"\n"
+                sent = parts
     except MeshfoldError as error:
         yield msgspec.json.encode({"error": str(error)}) + b"\n"

@@ -6,25 +6,45 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final, TypeAlias
 
 import msgspec
+from meshfold.core.query import Answer
 from meshfold.mesh.node import Node
 from meshfold.mesh.protocol.call import NOTHING, Record
 from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
 from meshfold.mesh.protocol.grants import GRANT_LIST
-from meshfold.ops.cli.grants import revoke_grant
-from meshfold.ops.cli.network_watch import all_rows
-from meshfold.ops.cli.trace import find_spans
+from meshfold.mesh.protocol.lineage import Cause
+from meshfold.mesh.protocol.node_queries import GRAPH, REFUSALS, AskGraph, RecentRefusals
+from meshfold.mesh.protocol.traces import AskTrace
+from meshfold.ops.console.parts import SurveyPart
 from meshfold.ops.console.route_feed import RouteFeed
 from meshfold.ops.console.schedule import STEP_S, next_step, pause_after
-from meshfold.ops.console.survey import Document, Survey
+from meshfold.ops.console.survey import Survey
+from meshfold.ops.lookup.grants import revoke_grant
+from meshfold.ops.lookup.graph_rows import wiring_rows
+from meshfold.ops.lookup.traces import MeshTrace, find_spans
 
-__all__ = ("ACTIONS", "Feed", "feeds_of")
+__all__ = ("ACTIONS", "Document", "Feed", "feeds_of")
 
+#: A struct, or the parts of the survey by name. A page is sent the fields or parts that have changed.
+Document: TypeAlias = msgspec.Struct | dict[str, SurveyPart | float]
 #: Yields the current document about a subject, such as a route, until the page leaves or nothing more can change.
 Feed = Callable[[str], AsyncGenerator[Document]]
 ROWS_MAX: Final = 1000
+
+
+class _Why(Record, frozen=True):
+    tree: Cause
+
+
+class _WhyWithTrace(_Why, frozen=True):
+    trace: MeshTrace
+
+
+class _Refusals(Record, frozen=True):
+    answers: dict[str, RecentRefusals]
+    silent: tuple[str, ...]
 
 
 def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
@@ -35,56 +55,56 @@ def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
         "route": RouteFeed(node),
         "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
         "why": partial(_why, node),
-        "grants": lambda _: _every(3.0, lambda: _document(node.query(GRANT_LIST, NOTHING))),
-        "refusals": lambda _: _every(5.0, partial(node.query, "refusals")),
+        "grants": lambda _: _every(3.0, lambda: node.query(GRANT_LIST, NOTHING)),
+        "refusals": lambda _: _every(5.0, partial(_refusals, node)),
         "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
     }
 
 
-async def _document(answer: Awaitable[Record]) -> Document:
-    return dict(msgspec.to_builtins(await answer))
-
-
-async def _every(seconds: float, ask: Callable[[], Awaitable[Document]]) -> AsyncGenerator[Document]:
+async def _every(seconds: float, ask: Callable[[], Awaitable[msgspec.Struct]]) -> AsyncGenerator[Document]:
     while True:
         document = await ask()
         yield document
-        await asyncio.sleep(max(seconds, pause_after(len(document.get("rows", ())))))
+        await asyncio.sleep(
+            max(seconds, pause_after(len(document.rows) if isinstance(document, Answer) else 0))
+        )
 
 
 async def _mesh(survey: Survey) -> AsyncGenerator[Document]:
     while True:
         survey.step()
-        yield survey.parts | {"now": time.monotonic()}
+        yield {**survey.parts, "now": time.monotonic()}
         await next_step()
 
 
 async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
     """This feed ends at once, because a browser opens only six connections to a server."""
     survey.watch(subjects.split())
-    yield {}
+    yield NOTHING
 
 
-async def _credit(node: Node, subject: str) -> Document:
+async def _credit(node: Node, subject: str) -> Answer:
     owner, _, route = subject.partition(" ")
-    return await node.query("credit_stats", node=owner, route=route, limit=ROWS_MAX)
+    return await node.query(GRAPH, AskGraph("credit_stats", {"route": route}, ROWS_MAX), node=owner)
+
+
+async def _refusals(node: Node) -> _Refusals:
+    everyone = await node.query_all(REFUSALS, NOTHING)
+    return _Refusals(everyone.answers, everyone.silent)
 
 
 async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
     tree = await node.why(event)
-    yield {"tree": tree}
-    yield {"tree": tree, "trace": await find_spans(node, {"event": event})}
+    yield _Why(tree)
+    yield _WhyWithTrace(tree, await find_spans(node, AskTrace(event=event)))
 
 
-async def _graph(node: Node, name: str) -> Document:
-    rows: list[Any] = []
-    for query in ("topology", "buffer_stats"):
-        rows += await all_rows(node, name, query, await node.query(query, node=name, limit=ROWS_MAX))
-    return {"rows": rows}
+async def _graph(node: Node, name: str) -> Answer:
+    return Answer(await wiring_rows(lambda asked: node.query(GRAPH, asked, node=name)))
 
 
 #: The changes that a page can ask the voters for. They refuse without a grant with KEY_ADMIN.
-ACTIONS: Final[dict[str, Callable[[Node, str], Awaitable[Document]]]] = {
-    "revoke": lambda node, grant: _document(revoke_grant(node, grant)),
-    "step-down": lambda node, group: _document(node.query(GROUP_STEP_DOWN, StepDown(group))),
+ACTIONS: Final[dict[str, Callable[[Node, str], Awaitable[Record]]]] = {
+    "revoke": revoke_grant,
+    "step-down": lambda node, group: node.query(GROUP_STEP_DOWN, StepDown(group)),
 }

@@ -14,8 +14,9 @@ from meshfold.core import Action, Event, Route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.node import Node
-from meshfold.ops.cli.routes import LOAD_S, find_route
+from meshfold.mesh.protocol.call import Record
 from meshfold.ops.console.schedule import next_step
+from meshfold.ops.lookup.routes import LOAD_S, ReadArguments, find_route
 
 __all__ = ("RouteFeed",)
 
@@ -30,6 +31,22 @@ VALUE_BYTES_MAX: Final = 16 * 1024
 TEXT_CHARS_MAX: Final = 400
 
 
+class _Row(Record, frozen=True):
+    id: str
+    key: str | None
+    time_ms: float
+    value: str
+    taints: list[str]
+
+
+class _Values(Record, frozen=True):
+    keys: int
+    latest: list[_Row]
+    #: the time in ms, the key and the numbers of each new event, and how many were left out so far
+    points: list[tuple[float, str | None, dict[str, float]]]
+    skipped: int
+
+
 class RouteFeed:
     """Reads routes for pages. Pages that show the same route share its bridge."""
 
@@ -37,9 +54,9 @@ class RouteFeed:
         self._node = node
         self._pages: Counter[str] = Counter()
         #: how each of these routes is read; its first page decides
-        self._options: dict[str, dict[str, Any]] = {}
+        self._options: dict[str, ReadArguments] = {}
 
-    async def __call__(self, text: str) -> AsyncGenerator[dict[str, Any]]:
+    async def __call__(self, text: str) -> AsyncGenerator[_Values]:
         """Yield the latest value of each key, and the numbers in the events since the last update.
 
         :raises GrantDenied: as soon as no grant opens the route
@@ -47,7 +64,7 @@ class RouteFeed:
         :raises MeshfoldError: as `Bridge.ready`, if the values have to come from the store
         """
         route, options = await find_route(self._node, text)
-        require = self._node.session.runtime.require
+        require = self._node.inspector.require
         graph = self._node.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
@@ -58,16 +75,16 @@ class RouteFeed:
                     if self._options[route.address]:
                         await bridge.ready(LOAD_S)
                     latest = graph.latest_by_key(route)
-                    yield {
-                        "keys": len(latest),
-                        "latest": [_row(event) for event in islice(reversed(latest.values()), KEYS_MAX)],
-                        "points": [_point(event) for event in stream.blocking(timeout=0)][-POINTS_MAX:],
-                        "skipped": sum(stream.counters.dropped.values()),
-                    }
+                    yield _Values(
+                        keys=len(latest),
+                        latest=[_row(event) for event in islice(reversed(latest.values()), KEYS_MAX)],
+                        points=[_point(event) for event in stream.blocking(timeout=0)][-POINTS_MAX:],
+                        skipped=sum(stream.counters.dropped.values()),
+                    )
                     await next_step()
 
     @contextlib.asynccontextmanager
-    async def _reading(self, route: Route[Any], options: dict[str, Any]) -> AsyncGenerator[Bridge]:
+    async def _reading(self, route: Route[Any], options: ReadArguments) -> AsyncGenerator[Bridge]:
         options = self._options.get(route.address, options)
         bridge = self._node.read(route, **options)
         self._options[route.address] = options
@@ -89,16 +106,16 @@ def _value(event: Event[Any]) -> Any:
         return f"({error.what})"
 
 
-def _row(event: Event[Any]) -> dict[str, Any]:
+def _row(event: Event[Any]) -> _Row:
     # As text, because a browser would round integers beyond 53 bits.
     text = msgspec.json.format(msgspec.json.encode(_value(event)), indent=0).decode()
-    return {
-        "id": event.id,
-        "key": event.key,
-        "time_ms": event.time / 1e6,
-        "value": text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "…",
-        "taints": event.taints,
-    }
+    return _Row(
+        id=event.id,
+        key=event.key,
+        time_ms=event.time / 1e6,
+        value=text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "…",
+        taints=event.taints,
+    )
 
 
 def _point(event: Event[Any]) -> tuple[float, str | None, dict[str, float]]:

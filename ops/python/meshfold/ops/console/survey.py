@@ -8,49 +8,60 @@ from __future__ import annotations
 import asyncio
 import heapq
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
-from meshfold.mesh.member.authorization import administers
+from meshfold.core.errors import MeshfoldError
+from meshfold.mesh.base.clock_offset import ahead_ms
 from meshfold.mesh.node import Node
-from meshfold.mesh.protocol.flow_totals import totals_of
-from meshfold.ops.cli.checks import DISK_BYTES_MIN
-from meshfold.ops.cli.groups import groups_of, problems_of
+from meshfold.mesh.node.inspector import Peer
+from meshfold.mesh.protocol.call import Answers
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
+from meshfold.mesh.protocol.leaders import groups_of
+from meshfold.mesh.protocol.problem import Kind, lines_of
+from meshfold.mesh.protocol.report import REPORT, AskReport, Report
+from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
+from meshfold.ops.console.parts import (
+    CatalogPart,
+    FlowPart,
+    MeshPart,
+    SitePart,
+    StatusPart,
+    SurveyPart,
+    TotalsPart,
+    site_of,
+)
 from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
-from meshfold.ops.console.sites import site_of, site_problems
-from meshfold.security import Identity
+from meshfold.ops.lookup.problems import problems_of
+from msgspec import structs
 
-__all__ = ("Document", "Survey")
+__all__ = ("Survey",)
 
-Document = dict[str, Any]
-
-ASK_S: Final = 5.0
 #: How often the member list is read, and the voters are asked for the leaders.
 VOTERS_S: Final = 2.0
+#: How often the clock of this machine is compared with those of the voters.
+CLOCKS_S: Final = 30.0
 #: After such a pause, all answers are too old to be shown.
 PAUSE_S: Final = 10.0
 #: A page repeats what it shows, and the survey forgets it after this time.
 WATCH_S: Final = 5.0
-WATCHED_MAX: Final = 256
+WATCHED_MAX: Final = ONLY_MAX
 #: The period of what is expensive to answer and changes slowly, while a page shows it.
 SLOW_S: Final = 1.0
 
 
 class Survey:
-    """Keeps `parts` up to date: `mesh`, and `KIND/NODE` for each answer, with its time `at`. A part is replaced, never changed."""
+    """Keeps `parts` up to date: `mesh`, and `KIND/NODE` for each answer. A part is replaced, never changed."""
 
     def __init__(self, node: Node, scope: Scope) -> None:
         self._scope = scope
-        self.parts: dict[str, Any] = {}
-        self._runtime = node.session.runtime
-        self._requester = node.session.requester
-        self._discovery = node.session.discovery
-        self._members: dict[str, Identity] = {}
-        self._kinds = {
+        self.parts: dict[str, SurveyPart] = {}
+        self._node = node
+        self._members: dict[str, Peer] = {}
+        self._reports: dict[str, Report] = {}
+        self._kinds: dict[str, Callable[[Peer, float], Awaitable[SurveyPart | None]]] = {
             "totals": self._totals,
             "status": self._status,
             "flow": self._flow,
@@ -64,7 +75,7 @@ class Survey:
         self._jobs: dict[Part, asyncio.Task[None]] = {}
         self._errors: dict[Part, str] = {}
         self._silent: list[str] = []
-        self._stepped = self._listed = float("-inf")
+        self._stepped = self._listed = self._compared = float("-inf")
 
     def step(self) -> None:
         """Send the queries that are due. More than one call in `STEP_S` has no effect."""
@@ -78,6 +89,9 @@ class Survey:
         if now - self._listed >= VOTERS_S:
             self._listed = now
             self._start(("members", ""), self._list_members)
+        if now - self._compared >= CLOCKS_S:
+            self._compared = now
+            self._start(("clocks", ""), self._compare_clocks)
         self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
         for part in self._schedule.due(now, dict(self._watched()), self._jobs):
             self._ask(*part)
@@ -94,7 +108,7 @@ class Survey:
             if not routes.isdisjoint(self._shown):
                 yield ("watched", name), STEP_S
             if "health" in self._shown:
-                yield ("status", name), SLOW_S
+                yield ("status", name), max(SLOW_S, pause_after(len(routes)))
             if "map" in self._shown and f"link/{name}" in self.parts:
                 yield ("link", name), SLOW_S
 
@@ -115,32 +129,33 @@ class Survey:
             if key[0] != "watched":  # nobody may ask for that again, so its error would stay
                 self._errors[key] = str(error)
             self.parts.pop("/".join(key), None)
-        changed = key[0] == "status" and (first or self.parts.get("/".join(key), {}).get("groups"))
+        changed = key[0] == "status" and (first or key[1] in self._node.inspector.voters)
         if key[0] == "members" or changed or before != self._errors.get(key):
             self._summarize()
 
+    async def _compare_clocks(self) -> None:
+        await self._node.inspector.compare_clocks()
+
     async def _list_members(self) -> None:
-        self._discovery.member_list.subscribe()
-        everyone = await self._discovery.everyone()
-        voters = self._runtime.voters
-        members = {one.name: one for one in (*voters, *everyone.living)}
-        if everyone.complete:
-            self._keep_members(members)
-            self._silent = list(everyone.silent)
+        peers = await self._node.inspector.peers(follow=True)
+        if peers.complete:
+            self._keep_members(peers.by_name)
+            self._silent = peers.silent
         else:
-            self._members |= members
+            self._members = self._members | peers.by_name
         for name in self._members:
             for kind in PERIODS_S:
                 if (kind, name) not in self._schedule.asked and (kind != "link" or name.startswith("link-")):
                     self._ask(kind, name)
-        for voter in voters:
-            self._ask("status", voter.name)
+        for voter in self._members.keys() & self._node.inspector.voters:
+            self._ask("status", voter)
 
-    def _keep_members(self, members: dict[str, Identity]) -> None:
+    def _keep_members(self, members: dict[str, Peer]) -> None:
         self._members = members
         for key in [key for key in self._schedule.asked if key[1] not in members]:
             del self._schedule.asked[key]
             self._reads.pop(key[1], None)
+            self._reports.pop(key[1], None)
             self._errors.pop(key, None)
             self.parts.pop("/".join(key), None)
             if key in self._jobs:
@@ -150,89 +165,90 @@ class Survey:
         self._schedule.asked[kind, name] = time.monotonic()
         self._start((kind, name), partial(self._query, kind, self._members[name]))
 
-    async def _query(self, kind: str, member: Identity) -> None:
+    async def _query(self, kind: str, member: Peer) -> None:
         key = f"{kind}/{member.name}"
-        begun = time.monotonic()
-        if answer := await self._kinds[kind](member):
-            self.parts[key] = answer | {"at": begun}
-        else:
+        part = await self._kinds[kind](member, time.monotonic())
+        if part is None:
             self.parts.pop(key, None)
+        else:
+            self.parts[key] = part
 
-    async def _status(self, member: Identity) -> Document:
+    async def _status(self, member: Peer, at: float) -> StatusPart:
         begun_ms = time.time_ns() // 1_000_000
-        answer = await self._requester.ask(member, "status", {}, ASK_S)
-        answer.pop("members", None)
-        return answer | {"ahead_ms": -ahead_ms(begun_ms, answer["now_ms"], time.time_ns() // 1_000_000)}
+        report = await member.ask(REPORT, AskReport())
+        self._reports[member.name] = report
+        return StatusPart(
+            host=report.host,
+            site=report.site,
+            disk=report.disk,
+            delay_ms=report.delay_ms,
+            ahead_ms=-ahead_ms(begun_ms, report.now_ms, time.time_ns() // 1_000_000),
+            rejected=report.rejected,
+            work=report.work,
+            at=at,
+        )
 
-    async def _catalog(self, member: Identity) -> Document:
-        answer = await self._requester.ask(member, "catalog", {}, ASK_S)
-        return {"routes": [row for row in answer["routes"] if row["direction"] == "share"]}
+    async def _catalog(self, member: Peer, at: float) -> CatalogPart:
+        rows = await member.rows(AskRows(("routes",)))
+        return CatalogPart([row for row in rows.routes if row.direction == "share"], at)
 
-    async def _flow(self, member: Identity) -> Document:
-        answer = await self._requester.ask(member, "flow", {}, ASK_S)
-        self._reads[member.name] = frozenset(row["route"] for row in answer["routes"])
-        return answer
+    async def _flow(self, member: Peer, at: float) -> FlowPart:
+        part = await _flow_of(member, None, at)
+        self._reads[member.name] = frozenset(reading.route for reading in part.routes)
+        return part
 
-    async def _watched_flow(self, member: Identity) -> Document:
-        only = " ".join(self._reads[member.name].intersection(self._shown))
-        return await self._requester.ask(member, "flow", {"only": only}, ASK_S)
+    async def _watched_flow(self, member: Peer, at: float) -> FlowPart:
+        return await _flow_of(member, list(self._reads[member.name].intersection(self._shown)), at)
 
-    async def _totals(self, member: Identity) -> Document:
-        answer = await self._requester.ask(member, "flow", {"totals": True}, ASK_S)
-        # Earlier versions answer with all rows.
-        totals = answer.get("totals") or totals_of(answer["routes"])
-        totals |= {"shared": answer.get("shared"), "outboxes": answer.get("outboxes", [])}
-        if _shape(totals) != _shape(self.parts.get(f"totals/{member.name}", totals)):
-            for kind in ("flow", "catalog"):
-                self._schedule.expire((kind, member.name))
+    async def _totals(self, member: Peer, at: float) -> TotalsPart:
+        report = await member.ask(REPORT, AskReport(elections=False))
+        waiting = sorted(problem.subject for problem in report.problems if problem.kind == Kind.BACKLOG)
+        totals = TotalsPart(**structs.asdict(report.totals), shared=report.shared, waiting=waiting, at=at)
+        before = self.parts.get(f"totals/{member.name}")
+        if isinstance(before, TotalsPart):
+            if _shape(totals) != _shape(before):
+                self._schedule.expire(("catalog", member.name))
+            if _shape(totals) != _shape(before) or totals.waiting != before.waiting:
+                self._schedule.expire(("flow", member.name))
         return totals
 
-    async def _link(self, member: Identity) -> Document:
-        try:
-            answer = await self._requester.ask(member, "link", {}, ASK_S)
-        except ConfigError:
-            return {}  # the node has such a name, but runs no link
-        return site_of(answer, self.parts.get(f"link/{member.name}"), time.monotonic())
+    async def _link(self, member: Peer, at: float) -> SitePart | None:
+        link = (await member.ask(REPORT, AskReport(elections=False))).link
+        before = self.parts.get(f"link/{member.name}")
+        if link is None:
+            return None  # the node has such a name, but runs no link
+        return site_of(link, before if isinstance(before, SitePart) else None, at, time.monotonic())
 
     def _summarize(self) -> None:
-        runtime = self._runtime
-        voters = [voter.name for voter in runtime.voters]
-        answers = {name: found for name in self._members if (found := self.parts.get(f"status/{name}"))}
-        unheard = [("status", name) for name in voters if name not in answers]
+        inspector = self._node.inspector
+        voters = inspector.voters
+        reports = {name: report for name, report in self._reports.items() if f"status/{name}" in self.parts}
+        unheard = [("status", name) for name in voters if name not in reports]
         if any(key in self._schedule.asked and key not in self._errors for key in unheard):
             return  # a voter that has not answered yet is no problem yet
-        groups, problems = groups_of(answers, voters)
-        errors = {name: error for (_, name), error in self._errors.items()}
-        problems += [f"no answer from {name or 'the voters'}: {error}" for name, error in errors.items()]
-        problems += [line for name, status in answers.items() for line in _machine_problems(name, status)]
-        sites = filter(None, (self.parts.get(f"link/{name}") for name in self._members))
-        problems += [line for site in sites for line in site_problems(site)]
-        self.parts["mesh"] = {
-            "name": runtime.context.mesh,
-            "user": runtime.name,
-            "administers": administers(runtime.book, runtime.identity),
-            "nodes": sorted({*self._members, *self._silent}),
-            "silent": sorted({*self._silent, *errors} - {""}),
-            "voters": voters,
-            "groups": groups,
-            "problems": sorted({*problems, *problems_of(answers, voters)}),
-        }
+        errors = {name: "it fell silent" for name in self._silent if name not in self._members}
+        errors |= {name: error for (_, name), error in self._errors.items()}
+        silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
+        problems = problems_of(self._node, Answers(reports, silent))
+        self.parts["mesh"] = MeshPart(
+            name=self._node.admin.context.mesh,
+            user=self._node.name,
+            administers=inspector.administers,
+            nodes=sorted({*self._members, *self._silent}),
+            silent=sorted({*self._silent, *errors} - {""}),
+            voters=voters,
+            groups=groups_of(reports, voters),
+            problems=[problem.line for problem in problems if problem.severity == "error"],
+            warnings=lines_of(problems, "warning"),
+            troubled=sorted({problem.node for problem in problems if problem.severity == "error"}),
+        )
 
 
-def _shape(totals: Document) -> object:
+async def _flow_of(member: Peer, only: list[str] | None, at: float) -> FlowPart:
+    rows = await member.rows(AskRows(ACCOUNTING, only))
+    return FlowPart(readings_of(rows.flow, rows.queues, by_task=False), backlogs_of({member.name: rows}), at)
+
+
+def _shape(totals: TotalsPart) -> object:
     """What changes when a node begins or ends to share or read a route."""
-    return (
-        totals["shared"],
-        totals["routes"],
-        {name: one["routes"] for name, one in totals["producers"].items()},
-    )
-
-
-def _machine_problems(name: str, status: dict[str, Any]) -> list[str]:
-    problems: list[str] = []
-    if abs(status["ahead_ms"]) >= WARN_MS:
-        offset = offset_text(status["ahead_ms"])
-        problems.append(f"the clock of {name} is {offset} that of the console; set both by NTP")
-    if (disk := status.get("disk")) and disk["free"] < DISK_BYTES_MIN:
-        problems.append(f"{name} has {disk['free'] // 2**20} MiB left for its state; free some space")
-    return problems
+    return totals.shared, totals.routes, {name: traffic.routes for name, traffic in totals.producers.items()}

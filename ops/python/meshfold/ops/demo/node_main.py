@@ -22,6 +22,7 @@ from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import SCHEMA, Sample, Sampler, routes_of
 from meshfold.mesh.protocol.credentials import KEYS, FetchKeys
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.telemetry import TelemetrySettings
 
 __all__ = ("PRESSURE", "main")
@@ -94,11 +95,9 @@ async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> No
         node.read(target)
     except GrantDenied as error:
         tell("refused", **_refusal(node, target.text, "META_READ", error))
-    session = node.session
+    subjects = Subjects(node.admin.context.cluster, node.admin.context.site)
     try:
-        await session.runtime.transport.subscribe(
-            session.runtime.subjects.route_any_site("d", target.addr), lambda message: None
-        )
+        await node.transport.subscribe(subjects.route_any_site("d", target.addr), lambda message: None)
     except GrantDenied as error:
         tell("refused", **_refusal(node, target.text, "subscribe", error))
     try:

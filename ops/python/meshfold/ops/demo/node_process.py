@@ -46,7 +46,7 @@ class NodeProcess:
         self._scope: Scope | None = None
         self._reader: asyncio.Task[object] | None = None
         self.ready = asyncio.Event()
-        self.identity: dict[str, Any] = {}
+        self.identity: dict[str, str] = {}
 
     async def start(self) -> None:
         """Start the process. `ready` is set when its node is ready."""

@@ -14,10 +14,11 @@ import secrets
 import signal
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.folders import state_folder
@@ -25,16 +26,27 @@ from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import routes_of
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.telemetry import TelemetrySettings, merge, require_exporter
+from meshfold.mesh.protocol.call import Answers
+from meshfold.mesh.protocol.flow_totals import audit_of
+from meshfold.mesh.protocol.leaders import control_of, groups_of
+from meshfold.mesh.protocol.lineage import WHY, AskWhy, Cause
+from meshfold.mesh.protocol.node_queries import LATEST, AskLatest
+from meshfold.mesh.protocol.problem import lines_of
+from meshfold.mesh.protocol.report import AskReport, Report
+from meshfold.mesh.protocol.route_rows import AskRows
+from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Trace, merge_spans
+from meshfold.mesh.telemetry import TelemetrySettings, require_exporter
 from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import HealthServer
 from meshfold.mesh.transport.broker import server_version
 from meshfold.ops.demo.node_main import PRESSURE
 from meshfold.ops.demo.node_process import NodeProcess
 from meshfold.ops.demo.stale_state import PREFIX, remove_stale
+from meshfold.ops.demo.summary import BrokerView, ControlLeader, NoCause, Process, Refused, Summary
 from meshfold.ops.demo.wire_tap import WireTap
+from meshfold.ops.lookup.problems import problems_of
 
-__all__ = ("Stopped", "Supervisor", "holds", "voters_of")
+__all__ = ("Stopped", "Supervisor", "voters_of")
 
 WATCH_S = 0.1
 SHOW_S = 0.25
@@ -42,7 +54,7 @@ SHOW_S = 0.25
 SETTLE_S = 0.5
 #: Seconds that the summary waits for the last span of its trace.
 TRACE_S = 2.0
-VITALS_S = 2.0
+REPORT_S = 2.0
 
 
 class Stopped(Exception):
@@ -80,17 +92,6 @@ def voters_of(nodes: int, wanted: int | None) -> tuple[str, ...]:
     return ("hub", *(f"node-{n}" for n in range(3, nodes + 1)), "edge")[:count]
 
 
-def holds(document: dict[str, Any]) -> bool:
-    """Whether events arrived, every lost one was counted, and none was readable at the broker."""
-    broker = document["broker"]
-    return (
-        any(row["delivered"] for row in document["routes"])
-        and document["unexplained"] == 0
-        and broker["plaintext_found"] == 0
-        and broker["control_found"] >= 1
-    )
-
-
 class Supervisor:
     """Runs the mesh of `up`.
 
@@ -107,7 +108,7 @@ class Supervisor:
         for_s: float | None,
         folder: Path | None,
         say: Callable[[str], None],
-        show: Callable[[dict[str, Any]], None] | None,
+        show: Callable[[Summary], None] | None,
         otlp: str | None = None,
         health_listen: str | None = None,
         beside: Callable[[Context], contextlib.AbstractAsyncContextManager[None]] | None = None,
@@ -138,14 +139,14 @@ class Supervisor:
         #: The node that asks the others, once they are ready.
         self._operator: Node | None = None
         self._health: HealthServer | None = None
-        self._refused: list[dict[str, Any]] = []
+        self._refused: list[Refused] = []
         self._stop = asyncio.Event()
         self._died: set[str] = set()
         self._failed = False
         self._ready_s = 0.0
 
-    async def run(self) -> tuple[int, dict[str, Any]]:
-        """Run until Ctrl-C, SIGTERM, SIGHUP or the given time. Return the exit code and the document of the summary.
+    async def run(self) -> tuple[int, Summary | None]:
+        """Run until Ctrl-C, SIGTERM, SIGHUP or the given time. Return the exit code and the summary: None if it was not ready.
 
         :raises ConfigError: if it cannot start
         """
@@ -156,7 +157,7 @@ class Supervisor:
         try:
             if self._health_listen is not None:
                 self._health = serve_health(
-                    self._health_listen, self._vitals, lambda: self._operator is not None
+                    self._health_listen, self._reports, lambda: self._operator is not None
                 )
                 self._say(f"health on http://{self._health.address}/readyz?verbose")
             await self._start()
@@ -167,22 +168,21 @@ class Supervisor:
                 self._operator = operator
                 async with self._beside(self._mesh.context) if self._beside else contextlib.nullcontext():
                     await self._watch(operator)
-                document = await self._finish(operator)
+                summary = await self._finish(operator)
                 self._operator = None
-            return int(self._failed or not holds(document)), document
+            return int(self._failed or not summary.holds), summary
         except Stopped:
-            return 0, {"stopped": "before it was ready"}
+            return 0, None
         finally:
             await self._close()
 
-    async def _vitals(self) -> dict[str, dict[str, Any] | None]:
-        """Return the vitals of each member for the health pages: None for one that does not answer."""
+    async def _reports(self, sections: tuple[str, ...]) -> dict[str, Report | None]:
+        """Return the report of each member for the health pages: None for one that does not answer."""
         if self._operator is None:
             return {}
-        found: dict[str, Any] = {}
-        with contextlib.suppress(MeshfoldError):
-            found = (await self._operator.query("vitals", timeout=VITALS_S))["answers"]
-        return {name: found.get(name) if self._children[name].alive else None for name in self._names[:-1]}
+        asked = AskReport(elections=False, members=True)
+        reports = (await _ask_all(self._operator, asked, AskRows(sections), REPORT_S)).answers
+        return {name: reports.get(name) if self._children[name].alive else None for name in self._names[:-1]}
 
     async def _start(self) -> None:
         context = self._mesh.start()
@@ -208,7 +208,7 @@ class Supervisor:
         for child in self._children.values():
             await self._or_stop(child.wait_ready())
 
-    async def _or_stop(self, work: Any) -> None:
+    async def _or_stop(self, work: Awaitable[None]) -> None:
         """Wait for the work. Raise `Stopped` if `up` is stopped before."""
         await first_of(self._stop.wait(), work)
         if self._stop.is_set():
@@ -216,7 +216,7 @@ class Supervisor:
 
     def _on_message(self, message: dict[str, Any]) -> None:
         if message["event"] == "refused":
-            self._refused.append({key: message[key] for key in ("node", "route", "action", "code", "error")})
+            self._refused.append(msgspec.convert(message, Refused))
 
     async def _watch(self, operator: Node) -> None:
         end = None if self._for_s is None else time.monotonic() + self._for_s
@@ -228,7 +228,7 @@ class Supervisor:
             if self._show is not None and time.monotonic() - shown >= SHOW_S:
                 shown = time.monotonic()
                 with contextlib.suppress(MeshfoldError):
-                    self._show(await self._document(operator))
+                    self._show(await self._summary(operator))
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), WATCH_S)
 
@@ -251,75 +251,66 @@ class Supervisor:
         self._say(f"{name} died a second time: giving up" if self._failed else f"{name} died: restarting it")
         return not self._failed
 
-    async def _finish(self, operator: Node) -> dict[str, Any]:
+    async def _finish(self, operator: Node) -> Summary:
         self._say("draining")
         why, trace = await self._causes(operator)
-        before = await self._document(operator)
+        before = await self._summary(operator)
         await self._children["edge"].stop()
         await asyncio.sleep(SETTLE_S)
-        document = await self._document(operator)
-        # The rows of the edge as a reader are from before it stopped.
-        document["routes"] += [row for row in before["routes"] if row["reader"] == "edge"]
-        document["why"] = why
-        document["trace"] = trace
-        return document
+        after = await self._summary(operator)
+        # The rows of the edge as a reader are from before it stopped. So are the problems and the leader, because it may be a voter.
+        routes = after.routes + [row for row in before.routes if row.reader == "edge"]
+        return msgspec.structs.replace(
+            after,
+            routes=routes,
+            problems=before.problems,
+            warnings=before.warnings,
+            why=why,
+            trace=trace,
+            leader=before.leader,
+        )
 
-    async def _causes(self, operator: Node) -> tuple[dict[str, Any], dict[str, Any]]:
+    async def _causes(self, operator: Node) -> tuple[Cause | NoCause, Trace]:
         """Return the causes and the trace of the newest traced event that the hub derived."""
-        why: dict[str, Any] = {"event": None, "causes": []}
-        trace: dict[str, Any] = {"trace_id": None, "spans": []}
         try:
-            found = await operator.query("trace", node="hub", route=PRESSURE.text)
-            if found["event"] is None:
-                latest = await operator.query("latest", node="hub", route=PRESSURE.text)
-                found["event"] = latest["event"]["id"] if latest["event"] is not None else None
-            if found["event"] is not None:
-                why = await operator.query("why", node="hub", event=found["event"])
-            if found["trace_id"] is not None:
-                trace = await self._trace(operator, found["trace_id"])
+            newest = await operator.query(TRACE, AskTrace(route=PRESSURE.text), node="hub")
+            event = newest.event
+            if event is None:
+                latest = await operator.query(LATEST, AskLatest(PRESSURE.text), node="hub")
+                event = None if latest.event is None else latest.event.id
+            why = NoCause() if event is None else await operator.query(WHY, AskWhy(event), node="hub")
+            return why, NO_TRACE if newest.trace_id is None else await self._trace(
+                operator, newest.trace_id, event
+            )
         except MeshfoldError as error:
-            why["error"] = str(error)
-        return why, trace
+            return NoCause(error=str(error)), NO_TRACE
 
-    async def _trace(self, operator: Node, trace_id: str) -> dict[str, Any]:
+    async def _trace(self, operator: Node, trace_id: str, event: str | None) -> Trace:
         """Return the trace as recorded by all nodes. Wait briefly for its last hop."""
         end = time.monotonic() + TRACE_S
         while True:
-            everyone = await operator.query("trace", trace=trace_id)
-            trace = merge(trace_id, everyone["answers"].values())
-            if len({span["service"] for span in trace["spans"]}) > 1 or time.monotonic() > end:
-                return trace
+            spans = merge_spans((await operator.query_all(TRACE, AskTrace(trace_id))).answers.values())
+            if len({span.service for span in spans}) > 1 or time.monotonic() > end:
+                return Trace(trace_id, event, spans)
             await asyncio.sleep(WATCH_S)
 
-    async def _document(self, operator: Node) -> dict[str, Any]:
-        flow: dict[str, Any] = {"routes": [], "unexplained": 0}
-        status: dict[str, Any] = {"groups": []}
-        with contextlib.suppress(MeshfoldError):
-            flow = await operator.audit_flow(values=True)
-            status = await operator.query("status", node="hub")
-        leader = status["groups"][0] if status["groups"] else {}
-        return {
-            "ready_s": self._ready_s,
-            "nodes": [{**child.identity, "pid": child.pid} for child in self._children.values()],
-            "routes": flow["routes"],
-            "unexplained": flow["unexplained"],
-            "refused": list(self._refused),
-            "leader": {
-                "group": leader.get("group"),
-                "node": leader.get("leader"),
-                "term": leader.get("term", 0),
-                "token": leader.get("token"),
-                "voters": leader.get("voters", []),
-            },
-            "broker": {
-                "version": server_version(),
-                "frames_seen": self._tap.frames_seen,
-                "plaintext_found": self._tap.plaintext_found,
-                "control_found": self._tap.control_found,
-            },
-            "why": {"event": None, "causes": []},
-            "trace": {"trace_id": None, "spans": []},
-        }
+    async def _summary(self, operator: Node) -> Summary:
+        everyone = await _ask_all(operator, AskReport(), AskRows(("flow",), values=True))
+        audit = audit_of(Answers({name: report.rows for name, report in everyone.answers.items()}))
+        control = control_of(groups_of(everyone.answers, operator.inspector.voters))
+        problems = problems_of(operator, everyone)
+        tap = self._tap
+        return Summary(
+            ready_s=self._ready_s,
+            nodes=[Process(child.pid, **child.identity) for child in self._children.values()],
+            routes=audit.routes,
+            unexplained=audit.unexplained,
+            refused=list(self._refused),
+            leader=ControlLeader(control.group, control.leader, control.term, control.token, control.voters),
+            broker=BrokerView(server_version(), tap.frames_seen, tap.plaintext_found, tap.control_found),
+            problems=[*lines_of(problems, "error"), *(f"no answer from {node}" for node in everyone.silent)],
+            warnings=lines_of(problems, "warning"),
+        )
 
     async def _close(self) -> None:
         if self._health is not None:
@@ -330,3 +321,14 @@ class Supervisor:
         self._mesh.stop()
         if self._temporary is not None:
             self._temporary.cleanup()
+
+
+async def _ask_all(
+    operator: Node, asked: AskReport, rows: AskRows, timeout_s: float | None = None
+) -> Answers[Report]:
+    """Return the reports of all nodes with their rows. There are none while the members cannot be listed."""
+
+    try:
+        return await (await operator.inspector.peers()).each(lambda peer: peer.report(asked, rows, timeout_s))
+    except MeshfoldError as error:
+        return Answers({}, (f"the voters: {error}",))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Final
 
-from meshfold.ops.terminal import Column, Screen, reasons
+from meshfold.mesh.protocol.route_rows import FlowRow
+from meshfold.ops.demo.summary import Summary
+from meshfold.ops.terminal import Column, Screen, problem_notes, reasons
 from rich.text import Text
 
 __all__ = ("render",)
@@ -26,38 +28,41 @@ _COLUMNS: Final = (
 _MARK: Final = re.compile(r",( (m|ma|mar|mark( [0-9a-f]*)?)?)?$")
 
 
-def render(document: dict[str, Any]) -> Screen:
-    """Return the view of a document of `up`. Routes with losses come first."""
-    leader = document["leader"]
-    broker = document["broker"]
-    unexplained = document["unexplained"]
-    leads = f"{leader['node']} of {leader['group']}, term {leader['term']}" if leader["node"] else "unknown"
+def render(summary: Summary) -> Screen:
+    """Return the view of a summary of `up`. Routes with losses come first."""
+    leader = summary.leader
+    broker = summary.broker
+    unexplained = summary.unexplained
+    leads = f"{leader.node} of {leader.group}, term {leader.term}" if leader.node else "unknown"
     notes = [
         Text(f"leader   {leads}"),
         Text(
-            f"broker   {broker['frames_seen']} frames seen, {broker['plaintext_found']} encrypted values readable",
-            style="red" if broker["plaintext_found"] else "green",
+            f"broker   {broker.frames_seen} frames seen, {broker.plaintext_found} encrypted values readable",
+            style="red" if broker.plaintext_found else "green",
         ),
         Text(f"account  {unexplained} unexplained", style="red" if unexplained else "green"),
         *(
-            Text(f"refused  {one['node']}: {one['action']} on {one['route'] or 'the mesh'}", style="yellow")
-            for one in document["refused"][:3]
+            Text(
+                f"refused  {refusal.node}: {refusal.action} on {refusal.route or 'the mesh'}", style="yellow"
+            )
+            for refusal in summary.refused[:3]
         ),
+        *problem_notes(summary.problems, summary.warnings),
     ]
-    rows = sorted(document["routes"], key=lambda row: not row["dropped"])
+    rows = sorted(summary.routes, key=lambda row: not row.dropped)
     return Screen(_COLUMNS, [_cells(row) for row in rows], notes)
 
 
-def _cells(row: dict[str, Any]) -> tuple[str, ...]:
-    latency = row["latency_ms"]
+def _cells(row: FlowRow) -> tuple[str, ...]:
+    latency = row.latency_ms
     return (
-        row["route"],
-        row["reader"],
-        f"{row['rate_hz']:.1f}",
-        str(row["delivered"]),
-        str(row["pending"]),
-        str(sum(row["dropped"].values())),
-        reasons(row["dropped"]),
+        row.route,
+        row.reader,
+        f"{row.rate_hz:.1f}",
+        str(row.delivered),
+        str(row.pending),
+        str(sum(row.dropped.values())),
+        reasons(row.dropped),
         *(f"{latency[name]:.1f}" if name in latency else "-" for name in ("p50", "p99")),
-        _MARK.sub("", row.get("latest", "")),
+        _MARK.sub("", row.latest or ""),
     )

@@ -16,6 +16,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.base.user_modules import import_user_module
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
+from meshfold.mesh.protocol.route_rows import ONLY_MAX, AskRows
 
 __all__ = ("App", "load_app", "run_app", "run_node")
 
@@ -58,13 +59,14 @@ def reader(routes: list[str]) -> App:
 
 async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
     """Return those of the wanted routes that their owners share, by address."""
-    found: dict[str, Route[Any]] = {}
-    for document in (await node.query("catalog"))["answers"].values():
-        for row in document["routes"]:
-            if row["direction"] == "share" and row["address"] in wanted:
-                schema = Schema.from_descriptor(row["schema"])
-                found[row["address"]] = Route(Address.parse(row["address"]), schema, row["secrecy"])
-    return found
+    only = [Address.parse(address).short for address in wanted] if len(wanted) <= ONLY_MAX else None
+    everyone = await node.inspector.rows(AskRows(("routes",), only))
+    return {
+        row.address: Route(Address.parse(row.address), Schema.from_descriptor(row.schema), row.secrecy)
+        for rows in everyone.answers.values()
+        for row in rows.routes
+        if row.direction == "share" and row.address in wanted
+    }
 
 
 async def _idle(node: Node, stop: asyncio.Event) -> None:

@@ -6,42 +6,30 @@ const digests = new WeakMap();
 const NOTHING = { routes: [] };
 /** A reader of the store that is fewer seconds behind counts as up to date. */
 const BEHIND_S_MIN = 2;
-/** Reasons for which a reader skips events on purpose. Such events do not count as lost. */
-const SKIPPED = /^(coalesced|sampled)\b/;
 
 function entry(map, key, make) {
   if (!map.has(key)) map.set(key, make());
   return map.get(key);
 }
 
-/** What one node reads. An answer has a row for each run of each producer, and each row repeats the rate of the whole route. */
+/** What one node reads. The console has added up the rows of each route. */
 function digest(reader, flow) {
-  const readings = [...Map.groupBy(flow.routes, (row) => row.route)].map(([route, rows]) => {
-    const dropped = new Map();
-    const add = (reason, number) => SKIPPED.test(reason) || dropped.set(reason, (dropped.get(reason) ?? 0) + number);
-    for (const [reason, number] of rows.flatMap((row) => Object.entries(row.dropped))) add(reason, number);
-    if (dropped.has("link_loss")) add("link_loss", -sum(rows, (row) => row.refetched ?? 0));
-    const local = (flow.local ?? []).filter((row) => row.route === route);
-    for (const { kind, dropped: own } of local) {
-      for (const [reason, number] of Object.entries(own)) add(`${reason} (${kind})`, number);
-    }
-    return {
-      route,
-      reader,
-      at: flow.at,
-      producers: [...new Set(rows.filter((row) => row.producer_name && !row.ended).map((row) => row.producer_name))],
-      rate: rows[0].rate_hz,
-      latency: rows[0].latency_ms,
-      dropped: Object.fromEntries(dropped),
-      lost: sum([...dropped.values()]),
-      delivered: sum(rows, (row) => row.delivered),
-      unknownTail: rows.some((row) => row.unknown_tail),
-      pending: sum(rows, (row) => row.pending) + sum(local, (row) => row.waiting ?? 0),
-      behind: Math.max(...rows.map((row) => row.behind_s ?? 0)),
-      behindUnknown: rows.some((row) => row.behind_unknown),
-      unexplained: sum(rows, (row) => Math.abs(row.unexplained)),
-    };
-  });
+  const readings = flow.routes.map((row) => ({
+    route: row.route,
+    reader,
+    at: flow.at,
+    producers: row.producers,
+    rate: row.rate_hz,
+    latency: row.latency_ms,
+    dropped: row.losses,
+    lost: row.lost,
+    delivered: row.delivered,
+    unknownTail: row.unknown_tail > 0,
+    pending: row.lag,
+    behind: row.behind_s,
+    behindUnknown: row.behind_unknown,
+    unexplained: row.unexplained,
+  }));
   const sources = new Map();
   for (const { route, producers } of readings) producers.forEach((from) => entry(sources, from, () => new Set()).add(route));
   return { readings, sources };
@@ -84,11 +72,12 @@ export function meshOf(parts) {
       name,
       status: parts[`status/${name}`],
       totals: flow.routes.length ? parts[`totals/${name}`] : undefined,
-      outboxes: parts[`totals/${name}`]?.outboxes ?? [],
+      outboxes: flow.outboxes ?? [],
       watched: parts[`watched/${name}`] ?? NOTHING,
       site: parts[`link/${name}`],
       shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
       silent: mesh.silent.includes(name),
+      troubled: mesh.troubled.includes(name),
       voter: mesh.voters.includes(name),
       leads: mesh.groups.filter((group) => group.leader === name).map((group) => group.group),
       ...entry(digests, flow, () => digest(name, flow)),

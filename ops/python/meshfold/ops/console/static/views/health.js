@@ -51,7 +51,9 @@ export function HealthView({ mesh }) {
   return html`
     <${Head} title="Health" about="What needs attention, and what to do about it." />
     <${Card} title="Problems">
-      ${mesh.problems.length ? mesh.problems.map(problem) : note("No node reports a problem. `meshfold doctor` also checks the broker and the keys.")}
+      ${mesh.problems.map(problem)}
+      ${mesh.warnings.map((text) => note(`Warning: ${text}`))}
+      ${mesh.problems.length + mesh.warnings.length === 0 && note("No node reports a problem. `meshfold doctor` also checks the broker and the keys.")}
     <//>
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>
     ${tasks.length > 0 && html`

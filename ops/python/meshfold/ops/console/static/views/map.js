@@ -17,7 +17,7 @@ function box(node) {
     detail: node.silent ? "does not answer" : detail,
     group: [node.status?.site !== "local" && node.status?.site, node.status?.host].filter(Boolean).join(" / "),
     icon: node.leads.length > 0 && "leader",
-    tone: node.silent ? "bad" : node.status?.problems.length ? "warn" : "good",
+    tone: node.silent ? "bad" : node.troubled ? "warn" : "good",
     href: node.silent ? "#/health" : href("routes", node.name),
   };
 }

@@ -1,0 +1,96 @@
+"""`GrantedSight`: what another member may see of this node."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any
+
+from meshfold.core import Address, Event, Route
+from meshfold.core.model.registry import Action
+from meshfold.mesh.member.authorization import missing_grant, require_action
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.security import Identity
+
+__all__ = ("GrantedSight",)
+
+
+class GrantedSight:
+    """What a member of the mesh may see of this node's graph. The node itself sees everything. Implements `Sight`."""
+
+    def __init__(self, runtime: Runtime, sender: Identity) -> None:
+        self._runtime = runtime
+        self._book = runtime.book
+        self._sender = sender
+        self._own = runtime.is_ours(sender)
+
+    def _needed(self, action: Action, address: Address) -> list[Address]:
+        """The routes on which the sender needs the action. Events of another site are granted by their mirror."""
+        if self._own:
+            return []
+        mirrors = self._runtime.mirrors.get(address.text, ())
+        # The end of a link asks for the site that this metadata came from.
+        theirs = self._sender.name if action is Action.META_READ else None
+        return [address, *(mirror for mirror in mirrors if mirror.owner != theirs)]
+
+    def sees(self, action: Action, address: Address) -> bool:
+        """Whether a grant of the sender allows it now. What is left out of a list is not logged as refused."""
+        return all(
+            self._book.probe(self._sender.tag, action, needed).allowed
+            for needed in self._needed(action, address)
+        )
+
+    def require(self, action: Action, r: Route[Any]) -> None:
+        """Return if a grant of the sender allows the action on a route.
+
+        :raises GrantDenied: if none does
+        """
+        self.require_address(action, r.addr)
+
+    def require_address(self, action: Action, address: Address) -> None:
+        """As `require`."""
+        for needed in self._needed(action, address):
+            self._book.require(self._sender.tag, action, needed)
+
+    def opens(self, event: Event[Any]) -> bool:
+        """Whether a grant of the sender opens an event. The event is taken off the budget of the grant.
+
+        :raises FrameRejected: with reason `limit` if the budget is spent
+        """
+        for address in self._needed(Action.PAYLOAD_OPEN, event.route.addr):
+            since_ms = self._book.opens_since(self._sender.tag, Action.PAYLOAD_OPEN, address)
+            if event.ingest_time < since_ms * 1_000_000:
+                return False
+            decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
+            size_bytes = len(event.payload or b"")
+            now_ns = self._runtime.clock.mono_ns()
+            self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+        return True
+
+    def require_any(self, action: Action) -> None:
+        """Return if a grant of the sender has the action on any route.
+
+        :raises GrantDenied: if none does
+        """
+        if not self._own:
+            require_action(self._book, self._sender, action, f"{action.name} here")
+
+    def require_member(self) -> None:
+        """Return if the sender holds any grant.
+
+        :raises GrantDenied: if it holds none
+        """
+        if not self._own and not self._book.grants_of(self._sender.tag):
+            raise missing_grant(self._sender, Action.META_READ, "", "query this mesh")
+
+    def may_read(self, route: str) -> bool:
+        """Whether the sender may read the metadata of a route. There is none to read of an event without a route."""
+        return bool(route) and (self._reads_all or self.sees(Action.META_READ, Address.parse(route)))
+
+    @cached_property
+    def _reads_all(self) -> bool:
+        """It saves a decision for each route of a report."""
+        return self._own or any(
+            capability.actions & Action.META_READ and capability.pattern == ">"
+            for grant in self._book.grants_of(self._sender.tag)
+            for capability in grant.capabilities
+        )

@@ -1,0 +1,212 @@
+"""`Reporter`: makes the `Report` of a node, as far as the grants of the asker allow."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from collections.abc import Callable, Iterator
+
+from msgspec import structs
+
+from meshfold.core import Problems
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.work_names import TaskName
+from meshfold.mesh.node.failover import Failover
+from meshfold.mesh.node.granted_sight import GrantedSight
+from meshfold.mesh.node.route_tables import RouteTables
+from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
+from meshfold.mesh.presence.heartbeats import Heartbeats
+from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING, totals_of
+from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.problem import Kind, Problem, shortlist
+from meshfold.mesh.protocol.report import AskReport, Disk, MemberRow, Report, SavedTask, VoterReport
+from meshfold.mesh.protocol.route_rows import AskRows, Rows
+from meshfold.mesh.rpc.clock_check import ClockCheck
+from meshfold.mesh.rpc.election import MeshElectorate
+from meshfold.mesh.voter.voter_role import VoterRole
+from meshfold.security import Identity
+
+__all__ = ("Reporter",)
+
+
+class Reporter:
+    """Collects the state of one node from its parts."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        tables: RouteTables,
+        bridges: Bridges,
+        heartbeats: Heartbeats,
+        receiver: HeartbeatReceiver,
+        clock_check: ClockCheck,
+        voter: VoterRole,
+        failover: Failover,
+        electorate: MeshElectorate,
+    ) -> None:
+        self._runtime = runtime
+        self._tables = tables
+        self._bridges = bridges
+        self._heartbeats = heartbeats
+        self._receiver = receiver
+        self._clock_check = clock_check
+        self._voter = voter
+        self._failover = failover
+        self._electorate = electorate
+        self._host = socket.gethostname()
+        self._link: Callable[[Identity], LinkReport | None] = lambda sender: None
+
+    def show_link(self, section: Callable[[Identity], LinkReport | None]) -> None:
+        """Add the link that this node runs to its reports. `section` gets the asker."""
+        self._link = section
+
+    async def own(self, sections: tuple[str, ...]) -> Report:
+        """Return the whole report with some sections of rows, for this process. It does not wait for other nodes."""
+        identity = self._runtime.identity
+        rows = await self._tables.whole(GrantedSight(self._runtime, identity), AskRows(sections))
+        report = await self.report(identity, AskReport(elections=False, members=True))
+        return structs.replace(report, rows=rows)
+
+    async def report(self, sender: Identity, asked: AskReport) -> Report:
+        """Answer `REPORT`.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        runtime = self._runtime
+        sight = GrantedSight(runtime, sender)
+        sight.require_member()
+        rows = await self._tables.whole(sight, AskRows(ACCOUNTING))
+        voter = await self._voter_report(sight, elections=asked.elections)
+        echo_age_s = self._receiver.echo_age_s()
+        grant_ends = (link.not_after_ms for grant in runtime.grants.values() for link in grant.links)
+        return Report(
+            name=runtime.name,
+            id=runtime.identity.tag.hex(),
+            incarnation=runtime.graph.incarnation.hex(),
+            mesh=runtime.context.mesh,
+            site=runtime.subjects.site,
+            host=self._host,
+            pid=os.getpid(),
+            started_ms=runtime.started_ms,
+            now_ms=runtime.clock.now_ms(),
+            server=str(runtime.transport.server.get("server_name") or "")[:256],
+            connected=runtime.transport.connected,
+            echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
+            delay_ms=max(self._heartbeats.delays_ms),
+            disk=self._disk(),
+            grants=len(runtime.grants),
+            grants_expire_ms=min(grant_ends, default=None),
+            expires_ms={"identity": runtime.identity.not_after_ms, **self._voter.expires_ms},
+            problems=self._problems(sight, rows),
+            failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
+            denials=runtime.refusals.denials,
+            rejected=dict(runtime.refusals.rejected),
+            transport=dict(runtime.transport.counters()),
+            spans=runtime.recorder.counters(),
+            shared=sum(sight.may_read(bridge.route.text) for bridge in self._bridges.outgoing.values()),
+            totals=totals_of(rows.flow, rows.queues),
+            work=[row for row in self._failover.task_rows() if sight.may_read(row.route)],
+            campaigns=self._electorate.campaigns(),
+            leads=self._electorate.leads(),
+            members=list(self._members()) if asked.members else [],
+            voter=voter,
+            link=self._link(sender),
+        )
+
+    def _disk(self) -> Disk | None:
+        try:
+            usage = shutil.disk_usage(self._runtime.context.state_dir)
+        except OSError:
+            return None
+        return Disk(usage.free, usage.total)
+
+    async def _voter_report(self, sight: GrantedSight, *, elections: bool) -> VoterReport | None:
+        control = self._voter.control
+        if control is None:
+            return None
+        led = await control.elections() if elections else None
+        if led is None:
+            return VoterReport([control.status()])
+        tasks = {journal: TaskName.of_journal(journal) for journal in self._voter.journals()}
+        saved = [
+            SavedTask(task.text, task.election, journal)
+            for journal, task in tasks.items()
+            if task is not None and sight.may_read(journal)
+        ]
+        return VoterReport([control.status(), *led], True, saved)
+
+    def _members(self) -> Iterator[MemberRow]:
+        runtime = self._runtime
+        for member in runtime.directory.members():
+            identity = runtime.directory.lookup(bytes.fromhex(member.id))
+            if identity and not (member.left or runtime.is_ours(identity) or runtime.is_retired(identity)):
+                yield MemberRow(member.name, member.alive, member.age_ms / 1000)
+        if (expected := self._voter.expected) is not None:
+            for unheard in expected.unheard():
+                yield MemberRow(unheard.name, False, expected.listened_s)
+
+    def _problems(self, sight: GrantedSight, rows: Rows) -> list[Problem]:
+        runtime = self._runtime
+        graphs = self._failover.graphs()
+        problems = [
+            *self._reported(Kind.NODE, runtime.problems),
+            *(problem for graph in graphs for problem in self._reported(Kind.APP, graph.problems)),
+            *self._clock_check.problems(),
+            *self._control_log_problems(),
+            *self._member_problems(),
+            *self._bridge_problems(sight),
+            *backlog_problems(runtime.name, rows),
+        ]
+        forgotten: dict[str, int] = {
+            Kind.NODE: runtime.problems.forgotten,
+            Kind.APP: sum(graph.problems.forgotten for graph in graphs),
+        }
+        return shortlist(runtime.name, problems, forgotten)
+
+    def _reported(self, kind: Kind, problems: Problems) -> Iterator[Problem]:
+        """The oldest come first: they are more likely to be the cause of the others."""
+        name = self._runtime.name
+        for subject, text, fix, severity in problems.open():
+            yield Problem(kind, name, subject, f"{name}: {text}", fix, severity)
+
+    def _control_log_problems(self) -> Iterator[Problem]:
+        """Without this, the mesh could lose its majority unnoticed."""
+        name = self._runtime.name
+        control = self._voter.control
+        if control is not None and (trouble := control.log.trouble()) is not None:
+            fix = "make room, or replace the disk" if control.log.disk_trouble() else ""
+            yield Problem(Kind.CONTROL_LOG, name, "", f"voter {name} takes no part: {trouble}", fix)
+
+    def _member_problems(self) -> Iterator[Problem]:
+        runtime = self._runtime
+        for name in self._voter.silent_members():
+            if failure := runtime.directory.failure(name):
+                text = f"{name} has failed and ended: {failure}"
+                yield Problem(Kind.SILENT, name, "", text, "see its log, and start it again")
+                continue
+            votes = any(voter.name == name for voter in runtime.voters)
+            command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
+            text = f"{name} is silent: check its process and its network"
+            yield Problem(Kind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
+        for tag, why in runtime.opener.starts.fenced.items():
+            name = runtime.directory.name_of(tag)
+            text = f"ALARM: two copies of {name}, both refused: {why}"
+            fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
+            yield Problem(Kind.CLONE, name, "", text, fix)
+
+    def _bridge_problems(self, sight: GrantedSight) -> Iterator[Problem]:
+        name = self._runtime.name
+        bridges = [
+            *(
+                (bridge.route.text, "out", bridge.state, bridge.stalled_s())
+                for bridge in self._bridges.outgoing.values()
+            ),
+            *((bridge.route.text, "in", bridge.state, 0.0) for bridge in self._bridges.readers()),
+        ]
+        for route, direction, state, stalled_s in bridges:
+            problem = bridge_problem(name, f"bridge {direction} {route}", state, stalled_s)
+            if problem is not None and sight.may_read(route):
+                yield problem

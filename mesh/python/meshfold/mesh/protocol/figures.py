@@ -1,0 +1,26 @@
+"""The types of the numbers and texts in reports. A member may lie, so each has bounds, within which no sum or quotient fails."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+__all__ = ("TEXT_CHARS_MAX", "Counts", "Figure", "Measure", "Name", "Text", "clamp")
+
+FIGURE_MAX: Final = 2**63 - 1
+TEXT_CHARS_MAX: Final = 4096
+
+#: A whole number. It may be negative, because some are differences of what two nodes have counted.
+Figure = Annotated[int, msgspec.Meta(ge=-FIGURE_MAX - 1, le=FIGURE_MAX)]
+#: A rate or a duration.
+Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
+#: Of a node, a route, a task or a reason.
+Name = Annotated[str, msgspec.Meta(max_length=1024)]
+Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+Counts = Annotated[dict[Name, Figure], msgspec.Meta(max_length=256)]
+
+
+def clamp(number: int) -> int:
+    """Return the nearest `Figure`. Otherwise a producer that claims huge counters would spoil the reports of its readers."""
+    return max(-FIGURE_MAX, min(number, FIGURE_MAX))

@@ -1,0 +1,215 @@
+"""`findings`: from the reports of nodes to their problems. Nothing else decides what a problem is."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec import structs
+
+from meshfold.mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
+from meshfold.mesh.protocol.leaders import answering_voters, control_of, groups_of
+from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.problem import Kind, Problem
+from meshfold.mesh.protocol.report import Report
+from meshfold.mesh.protocol.route_rows import Rows
+from meshfold.mesh.protocol.subjects import GROUP
+
+__all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "findings")
+
+DISK_BYTES_MIN: Final = 256 * 1024 * 1024
+#: Heartbeats are sent every half second, so this allows for five lost ones.
+ECHO_S_MAX: Final = 3.0
+#: An event loop that is later than this endangers leases.
+DELAY_MS_MAX: Final = 500
+#: Seconds after which an election with candidates and no leader is a problem.
+LEADERLESS_S: Final = 5.0
+#: A bridge is stuck if it has pending events and sent none for this long.
+STALL_S_MAX: Final = 5.0
+#: A reader is behind if its waiting events would take longer than this at its rate.
+BACKLOG_S_MAX: Final = 10
+#: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
+WAITING_MAX: Final = 10
+#: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
+_LISTED_KINDS: Final = frozenset(
+    (Kind.NODE, Kind.APP, Kind.SILENT, Kind.CLOCK, Kind.CLONE, Kind.CONTROL_LOG, Kind.BRIDGE, Kind.BACKLOG)
+)
+
+
+def findings(
+    reports: Mapping[str, Report], silent: Iterable[str] = (), voters: Collection[str] | None = None
+) -> list[Problem]:
+    """Return the problems that some reports show, each once: errors first, and then in the order of their texts.
+
+    :param reports: by the name of their node
+    :param silent: the nodes that did not answer, each as its name, a colon and the reason
+    :param voters: the names of the voters, from their signed identities. Only they may speak of other nodes. None if these are
+        the reports of one's own nodes: then they are believed, and nothing is concluded about the rest of the mesh
+    """
+    problems = [
+        Problem(Kind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}") for text in silent
+    ]
+    for name, report in reports.items():
+        believed = voters is None or name in voters
+        problems += (_listed(problem, name, reports, believed=believed) for problem in report.problems)
+        problems += _of_connection(report)
+        problems += _of_machine(report)
+        problems += _of_losses(report)
+        if report.link is not None:
+            problems += _of_link(name, report.link)
+    if voters is not None:
+        problems += _of_voters(reports, voters)
+        problems += _of_elections(reports, voters)
+    unique = {problem.line: problem for problem in problems}
+    return sorted(unique.values(), key=lambda problem: (problem.severity != "error", problem.line))
+
+
+def _listed(problem: Problem, sender: str, answering: Collection[str], *, believed: bool) -> Problem:
+    """Return a problem of a report as the asker should see it."""
+    if problem.kind not in _LISTED_KINDS:
+        problem = structs.replace(problem, kind=Kind.NODE)
+    if not believed:
+        # It may be false, so it stands under the name of its sender.
+        text = f"{sender}: {problem.text.removeprefix(f'{sender}: ')}"
+        return structs.replace(problem, node=sender, text=text)
+    if problem.kind == Kind.SILENT and problem.node != sender and problem.node in answering:
+        text = f"{sender} gets no heartbeats from {problem.node}, although {problem.node} answers"
+        return structs.replace(
+            problem, text=text, fix="unless it has just started, check the network between them"
+        )
+    return problem
+
+
+def _of_connection(report: Report) -> Iterator[Problem]:
+    """A connection alone is not enough: the node's own heartbeats must come back through the broker."""
+    name = report.name
+    if not report.grants:
+        yield Problem(Kind.GRANTS, name, "", f"{name}: it holds no grant", "see `meshfold grant issue`")
+    if not report.connected:
+        yield Problem(Kind.BROKER, name, "", f"{name}: not connected to the broker")
+    if report.echo_age_s is None:
+        yield Problem(Kind.PROGRESS, name, "", f"{name}: none of its heartbeats came back yet")
+    elif report.echo_age_s > ECHO_S_MAX:
+        text = f"{name}: its last heartbeat came back {report.echo_age_s:.1f} s ago"
+        yield Problem(Kind.PROGRESS, name, "", text, "check the broker, and the load of the node")
+
+
+def _of_machine(report: Report) -> Iterator[Problem]:
+    name = report.name
+    if report.disk is not None and report.disk.free < DISK_BYTES_MIN:
+        text = f"{name} has {report.disk.free // 2**20} MiB left for its state"
+        yield Problem(Kind.DISK, name, "", text, "free some space")
+    if report.delay_ms > DELAY_MS_MAX:
+        text = f"the event loop of {name} was {report.delay_ms} ms late"
+        fix = "move calls that block to a thread, run apps outside the voters, or relieve the machine"
+        yield Problem(Kind.LOAD, name, "", text, fix, "warning")
+
+
+def _of_link(name: str, link: LinkReport) -> Iterator[Problem]:
+    """A site that is away is no problem: its events wait."""
+    for lane in link.routes:
+        if lane.refused:
+            text = f"{name}: link to {link.site}: {lane.route}: {lane.refused}"
+            yield Problem(Kind.LINK, name, lane.route, text, "see `meshfold link ls`")
+
+
+def _of_losses(report: Report) -> Iterator[Problem]:
+    """These counters never fall, so they give warnings."""
+    name = report.name
+    if report.failures:
+        text = f"exceptions in observers or operators since the start: {report.failures} at {name}"
+        yield Problem(Kind.FAILURES, name, "", text, "read the log of the node", "warning")
+    if report.totals.unexplained:
+        text = f"{name}: {report.totals.unexplained} events are unexplained"
+        yield Problem(Kind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
+    for row in report.work:
+        counters = Counter(row.counters)
+        losses = {
+            "exceptions": counters["failed"],
+            "events missed in the store": counters["missed"] - counters["recovered"],
+            "commits lost": counters["lost_commits"],
+        }
+        if lost := ", ".join(f"{count} {what}" for what, count in losses.items() if count > 0):
+            task = f"{row.work}/{row.task}"
+            text = f"{name}: {task}: {lost} since the work was first declared"
+            yield Problem(Kind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning")
+    spans = Counter(report.spans)
+    fates = {"not taken by the receiver": spans["failed"], "dropped": spans["dropped"]}
+    if lost := ", ".join(f"{count} {fate}" for fate, count in fates.items() if count):
+        fix = "sample less with OTEL_TRACES_SAMPLER"
+        # A node that exported nothing and failed at nothing may have no receiver: its own buffer was full.
+        if spans["failed"] or spans["exported"]:
+            fix = f"check the receiver of traces, or {fix}"
+        yield Problem(Kind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
+
+
+def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
+    answering = answering_voters(reports, voters)
+    if not answering:
+        yield Problem(Kind.VOTERS, "", GROUP, "no voter of the control log answers")
+        return
+    for name in set(voters) - set(answering):
+        yield Problem(Kind.VOTERS, name, GROUP, f"voter {name} does not answer")
+    leader = control_of(groups_of(reports, voters)).leader
+    if leader is None:
+        text = f"{GROUP} has no leader: {len(answering)} of {len(voters)} voters answer"
+        yield Problem(Kind.VOTERS, "", GROUP, text)
+    elif not any(voter.has_elections for voter in answering.values()):
+        text = f"the leaders of elections are unknown: no majority answered {leader} in time"
+        yield Problem(Kind.VOTERS, leader, "elections", text, "try again")
+
+
+def _of_elections(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
+    groups = groups_of(reports, voters)
+    for group in groups:
+        for name in group.candidates:
+            wait_s = reports[name].campaigns[group.group]
+            if wait_s >= LEADERLESS_S:
+                text = f"{name}: has waited {wait_s:.0f} s for a leader of {group.group}"
+                yield Problem(
+                    Kind.VOTERS, name, group.group, text, "check that the voters run and are not overloaded"
+                )
+    taken = {group.group for group in groups}
+    for voter in answering_voters(reports, voters).values():
+        for saved in voter.saved_tasks:
+            if voter.has_elections and saved.election not in taken:
+                text = f"no node is known to run {saved.task}: unless one is starting, start a node that declares the work"
+                fix = f"only if the work has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
+                yield Problem(Kind.IDLE_TASK, "", saved.task, text, fix)
+
+
+# The rows of routes do not fit a report. So their node applies the following to them, and lists the result.
+
+
+def bridge_problem(node: str, subject: str, state: str, stalled_s: float) -> Problem | None:
+    """Return the problem of a bridge that has failed, or is stuck.
+
+    :param subject: its name, such as `bridge out edge/host/cpu`
+    """
+    if state == "failed":
+        return Problem(Kind.BRIDGE, node, subject, f"{node}: {subject}: failed", "read the log of the node")
+    if state != "closed" and stalled_s > STALL_S_MAX:
+        return Problem(
+            Kind.BRIDGE, node, subject, f"{node}: {subject}: events wait, none left for {stalled_s:.1f} s"
+        )
+    return None
+
+
+def backlog_problems(node: str, rows: Rows) -> list[Problem]:
+    """Return warnings for the routes of a node whose events wait, and move slowly or not at all."""
+    texts: dict[str, str] = {}
+    for row in rows.flow:
+        if not row.ended and row.pending > BACKLOG_S_MAX * max(1, row.rate_hz):
+            texts[f"{row.pending} events of {row.route} wait for {node}, which gets {row.rate_hz:.1f}/s"] = (
+                row.route
+            )
+        if row.behind_s > BACKLOG_S_MAX or row.behind_unknown:
+            texts[f"{reader_of(row)} reads {row.route} {behind_text(row)}"] = row.route
+    texts |= {backlog.text: backlog.route for backlog in backlogs_of({node: rows})}
+    rates = {row.route: row.rate_hz for row in rows.flow}
+    for queue in rows.queues:
+        if queue.waiting > max(WAITING_MAX, rates.get(queue.route, 0)):
+            texts[f"{queue.waiting} events of {queue.route} wait in a {queue.kind} of {node}"] = queue.route
+    fix = "see `meshfold top --sort lag`"
+    return [Problem(Kind.BACKLOG, node, route, text, fix, "warning") for text, route in texts.items()]

@@ -1,0 +1,136 @@
+"""`Report`: the state of one node. `findings` judges it, and the commands, the console and the health pages show it.
+
+Its size does not depend on the number of routes: it has their totals and their first problems. Their rows are asked for in
+pages (`route_rows`). A node leaves out the routes whose metadata the asker may not read.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold.mesh.protocol.call import Call, Record
+from meshfold.mesh.protocol.elections import GroupRow
+from meshfold.mesh.protocol.figures import Counts, Figure, Measure, Name
+from meshfold.mesh.protocol.flow_totals import Totals
+from meshfold.mesh.protocol.link_report import LinkReport
+from meshfold.mesh.protocol.problem import Problem
+from meshfold.mesh.protocol.route_rows import Rows
+
+__all__ = ("REPORT", "AskReport", "Disk", "MemberRow", "Report", "SavedTask", "TaskRow", "VoterReport")
+
+
+class Disk(Record, frozen=True):
+    """The bytes of the disk that has the state of a node."""
+
+    free: Figure
+    total: Figure
+
+
+class MemberRow(Record, frozen=True):
+    """Another member whose heartbeats a node expects, and how long ago it heard one."""
+
+    name: Name
+    alive: bool
+    age_s: Measure
+
+
+class TaskRow(Record, frozen=True):
+    """A task that a node runs. Its counters outlast a takeover."""
+
+    #: its journal. Who may read that may see the row
+    route: Name
+    work: Name
+    task: Name
+    counters: Counts
+    gauges: Counts
+
+
+class SavedTask(Record, frozen=True):
+    """A task of which the store has a state."""
+
+    #: `WORK/TASK`
+    task: Name
+    election: Name
+    journal: Name
+
+
+class VoterReport(Record, frozen=True):
+    """What only a voter knows."""
+
+    #: the control log, and the elections that have a leader
+    groups: list[GroupRow]
+    #: False if the elections were not asked for, or this voter does not lead, or no majority answered it
+    has_elections: bool = False
+    #: empty unless this voter leads
+    saved_tasks: list[SavedTask] = []
+
+
+class Report(Record, frozen=True, kw_only=True):
+    """The state of one node. Times that end in `_ms` are Unix times, except for `delay_ms`."""
+
+    name: Name
+    #: in hex
+    id: Name
+    incarnation: Name
+    mesh: Name
+    site: Name
+    host: Name
+    pid: Figure
+    started_ms: Figure
+    now_ms: Figure
+
+    #: the name of its NATS server, and whether it is connected
+    server: Name
+    connected: bool
+    #: how long ago one of its heartbeats came back through the broker; None if none did yet
+    echo_age_s: Measure | None
+    #: how late its event loop was at worst, in the last seconds
+    delay_ms: Figure
+    #: None if its folder cannot be reached
+    disk: Disk | None
+    #: how many it holds, and when the first one expires
+    grants: Figure
+    grants_expire_ms: Figure | None
+    #: when the first credential of each kind expires
+    expires_ms: Counts
+
+    #: what the node itself has noticed. `findings` adds what follows from the figures
+    problems: Annotated[list[Problem], msgspec.Meta(max_length=1024)] = []
+    #: exceptions in observers and operators, also of its tasks
+    failures: Figure = 0
+    #: actions that were refused for lack of a grant, and refused frames by reason
+    denials: Figure = 0
+    rejected: Counts = {}
+    #: the counters of its connection, and of its spans
+    transport: Counts = {}
+    spans: Counts = {}
+
+    #: the number of routes that it shares, and the sums of those that it reads
+    shared: Figure = 0
+    totals: Totals = Totals()
+    work: list[TaskRow] = []
+    #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads
+    campaigns: dict[Name, Measure] = {}
+    leads: list[Name] = []
+
+    # Optional sections.
+    members: list[MemberRow] = []
+    voter: VoterReport | None = None
+    link: LinkReport | None = None
+    #: empty in an answer. An asker that wants rows adds their pages
+    rows: Rows = msgspec.field(default_factory=Rows)
+
+
+class AskReport(Record, frozen=True):
+    """Says which of the costly sections are wanted."""
+
+    #: a voter has to ask the others for them
+    elections: bool = True
+    members: bool = False
+
+
+REPORT: Final = Call(
+    "status", AskReport, Report, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+)

@@ -1,0 +1,65 @@
+"""No answer of a node grows with the number of its routes, or with the size of a value."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.errors import TooLarge, WiringError
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold.mesh.protocol.problem import Kind
+from meshfold.mesh.protocol.report import REPORT, AskReport
+from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows
+from waiting import WAIT_S, until
+
+ROUTES = [route("hub", "plant", f"tag-{number:03}", schema=Schema.int()) for number in range(300)]
+FRAMES = route("hub", "door", "frames", schema=Schema.bytes())
+
+
+async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.node.route_tables.PAGE_BYTES", 16 * 1024)
+    async with mesh.node("hub") as hub, mesh.node("operator") as operator:
+        streams = [hub.graph.stream(r) for r in ROUTES]
+        for r in ROUTES:
+            hub.graph.publish_many(r, range(20))
+            hub.share(r)
+        report = await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
+        assert (report.shared, report.totals.pending) == (len(streams), 20 * len(streams))
+        assert sum(problem.count for problem in report.problems if problem.kind == Kind.BACKLOG) == len(
+            ROUTES
+        )
+        assert len(msgspec.json.encode(report)) < 8 * 1024
+
+        first = await operator.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
+        assert first.next is not None and len(msgspec.json.encode(first)) < 20 * 1024
+        peer = (await operator.inspector.peers()).by_name["hub"]
+        rows = await peer.rows(AskRows(SECTIONS), WAIT_S)
+        for section in (rows.routes, rows.queues, rows.bridges):
+            assert [row.route for row in section] == [r.text for r in ROUTES]
+        only = await peer.rows(AskRows(("routes", "later"), [ROUTES[7].text, "no/such/route"]), WAIT_S)
+        assert [row.route for row in only.routes] == [ROUTES[7].text] and not only.bridges
+        with pytest.raises(WiringError, match="unknown section"):
+            hub.report("later")
+
+
+async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
+    async with mesh.node("hub") as hub, mesh.node("panel") as panel:
+        await hub.share(FRAMES).ready(WAIT_S)
+        await panel.read(FRAMES).ready(WAIT_S)
+        event = hub.graph.publish(FRAMES, bytes(600_000), key="left")
+        await until(lambda: panel.graph.latest(FRAMES))
+        latest = (await panel.query(LATEST, AskLatest(FRAMES.text), node="hub", timeout=WAIT_S)).event
+        assert latest is not None and (latest.id, latest.value, latest.omitted_bytes) == (
+            event.id,
+            None,
+            600_000,
+        )
+        (row,) = (await panel.query(ROWS, AskRows(("flow",), values=True))).flow
+        assert row.latest == "(600000 bytes)"
+        with pytest.raises(TooLarge, match="read the route"):
+            await panel.query(
+                GRAPH, AskGraph("open_payload", {"event": event.id}), node="hub", timeout=WAIT_S
+            )

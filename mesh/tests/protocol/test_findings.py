@@ -1,0 +1,126 @@
+"""Which problems follow from which reports."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from healthy_node import CONTROL, FLOW, QUEUE, well
+from meshfold.core.errors import FrameRejected
+from meshfold.mesh.protocol.elections import GroupRow
+from meshfold.mesh.protocol.findings import backlog_problems, findings
+from meshfold.mesh.protocol.flow_totals import Totals, readings_of, totals_of
+from meshfold.mesh.protocol.leaders import groups_of
+from meshfold.mesh.protocol.problem import LISTED_MAX, ROUTES_LISTED_MAX, Kind, Problem, shortlist
+from meshfold.mesh.protocol.report import REPORT, Disk, Report, SavedTask, TaskRow, VoterReport
+from meshfold.mesh.protocol.route_rows import Rows
+from msgspec.structs import replace
+
+
+def lines(*reports: Report, voters: tuple[str, ...] = ("hub",)) -> list[str]:
+    return [problem.line for problem in findings({report.name: report for report in reports}, (), voters)]
+
+
+def test_a_mesh_that_is_well_has_no_problem() -> None:
+    assert lines(well(), well("edge")) == []
+
+
+@pytest.mark.parametrize(
+    ("report", "kind", "severity"),
+    [
+        (well("edge", grants=0), Kind.GRANTS, "error"),
+        (well("edge", connected=False), Kind.BROKER, "error"),
+        (well("edge", echo_age_s=9.0), Kind.PROGRESS, "error"),
+        (well("edge", disk=Disk(2**20, 2**34)), Kind.DISK, "error"),
+        (well("edge", delay_ms=900), Kind.LOAD, "warning"),
+        (well("edge", failures=3), Kind.FAILURES, "warning"),
+        (well("edge", spans={"dropped": 1}), Kind.SPANS, "warning"),
+        (well("edge", totals=Totals(unexplained=1)), Kind.UNEXPLAINED, "warning"),
+        (well("edge", work=[TaskRow("j", "sums", "main", {"missed": 2}, {})]), Kind.TASKS, "warning"),
+        (well("edge", campaigns={"line-7": 9.0}), Kind.VOTERS, "error"),
+    ],
+)
+def test_a_figure_out_of_bounds_is_one_problem_of_its_node(report: Report, kind: Kind, severity: str) -> None:
+    (problem,) = findings({"hub": well(), "edge": report}, (), ["hub"])
+    assert (problem.kind, problem.node, problem.severity) == (kind, "edge", severity)
+    assert "edge" in problem.text
+
+
+def test_a_node_that_does_not_answer_is_a_problem_and_errors_come_first() -> None:
+    problems = findings({"hub": well(failures=1)}, ["edge: it fell silent"], ["hub"])
+    assert [(problem.kind, problem.node) for problem in problems] == [
+        ("unanswered", "edge"),
+        ("failures", "hub"),
+    ]
+
+
+def test_what_a_node_says_is_wrong_with_others_stands_under_its_name() -> None:
+    hub = well(problems=[Problem(Kind.SILENT, "edge", "", "edge is silent")])
+    lies = [
+        Problem(Kind.VOTERS, "hub", "", "voter hub is lost"),
+        Problem(Kind.NODE, "", "", "intruder: no room"),
+    ]
+    problems = findings({"hub": hub, "intruder": well("intruder", problems=lies)}, (), ["hub"])
+    assert [(problem.kind, problem.node, problem.text) for problem in problems] == [
+        ("silent", "edge", "edge is silent"),
+        ("node", "intruder", "intruder: no room"),
+        ("node", "intruder", "intruder: voter hub is lost"),
+    ]
+
+
+def test_a_node_that_answers_is_not_called_silent() -> None:
+    hub = well(problems=[Problem(Kind.SILENT, "edge", "", "edge is silent", "retire it")])
+    assert lines(hub) == ["edge is silent; retire it"]
+    (line,) = lines(hub, well("edge"))
+    assert line.startswith("hub gets no heartbeats from edge, although edge answers") and "retire" not in line
+
+
+def test_a_leader_counts_only_with_a_majority_of_real_voters() -> None:
+    claim = VoterReport([replace(CONTROL, leader="edge", term=99)], has_elections=True)
+    assert groups_of({"hub": well(), "edge": well("edge", voter=claim)}, ["hub"])[0].leader == "hub"
+    assert lines(well("edge", voter=claim)) == ["no voter of the control log answers"]
+    assert lines(well(), voters=("hub", "b", "c")) == [
+        "control has no leader: 1 of 3 voters answer",
+        "voter b does not answer",
+        "voter c does not answer",
+    ]
+    assert "elections are unknown" in lines(well(voter=VoterReport([CONTROL])))[0]
+
+
+def test_a_task_with_a_state_needs_a_node_that_runs_it_or_waits_to() -> None:
+    election = "work/sums/main"
+    row = GroupRow(election, "election", "edge", 1, 1, None)
+    hub = well(voter=VoterReport([CONTROL, row], True, [SavedTask("sums/main", election, "journal")]))
+    assert lines(hub, well("edge", leads=[election])) == []
+    assert lines(hub, well("edge", campaigns={election: 0.1})) == []
+    assert lines(hub, well("edge"))[0].startswith("no node is known to run sums/main")
+
+
+def test_the_reports_of_one_process_say_nothing_about_the_voters() -> None:
+    assert findings({"edge": well("edge")}) == []
+
+
+def test_a_report_lists_some_problems_of_each_kind_and_counts_the_others() -> None:
+    slow = [replace(FLOW, route=f"edge/plant/tag-{number}", pending=10**6) for number in range(1000)]
+    warnings = [Problem(Kind.APP, "hub", str(number), "slow", "", "warning") for number in range(100)]
+    error = Problem(Kind.APP, "hub", "db", "down")
+    listed = shortlist("hub", [*backlog_problems("hub", Rows(flow=slow)), *warnings, error], {Kind.NODE: 7})
+    assert error in listed and len(listed) == (ROUTES_LISTED_MAX + 1) + (LISTED_MAX + 1) + 1
+    for kind, count in ((Kind.BACKLOG, 1000), (Kind.APP, 101), (Kind.NODE, 7)):
+        assert sum(problem.count for problem in listed if problem.kind == kind) == count
+
+
+def test_a_report_may_have_unknown_fields_but_no_impossible_figures() -> None:
+    fields = msgspec.to_builtins(well())
+    assert REPORT.decode_answer(msgspec.json.encode(fields | {"later": 1}), "hub") == well()
+    for lie in ({"now_ms": 10**400}, {"echo_age_s": -1.0}, {"host": "x" * 10_000}):
+        with pytest.raises(FrameRejected):
+            REPORT.decode_answer(msgspec.json.encode(fields | lie), "hub")
+
+
+def test_a_reading_and_the_totals_agree_on_what_is_lost_and_what_waits() -> None:
+    flow = [replace(FLOW, dropped={"link_loss": 5, "sampled": 100}, refetched=2)]
+    queues = [replace(QUEUE, route=FLOW.route, dropped={"overflow_oldest": 9, "coalesced": 100})]
+    (reading,) = readings_of(flow, queues)
+    totals = totals_of(flow, queues)
+    assert reading.losses == {"link_loss": 3, "overflow_oldest (stream)": 9}
+    assert (reading.lost, reading.lag) == (totals.lost, totals.pending) == (12, 7)

@@ -1,0 +1,22 @@
+"""What `meshfold doctor` has found, for tests of single checks."""
+
+from __future__ import annotations
+
+from meshfold.core.errors import TransportTimeout
+from meshfold.ops.cli.mesh_checks import MeshState
+from meshfold.ops.cli.store_check import StoreState
+
+NOBODY_ANSWERS = MeshState(
+    server={},
+    max_payload_bytes=0,
+    fenced=True,
+    reports={},
+    problems=[],
+    asked_ms=(0, 0),
+    plaintext=[],
+    authority_dir=None,
+    login_faults=(),
+    voters=[],
+    clock_offsets={},
+    store=StoreState(TransportTimeout("no voter answers")),
+)

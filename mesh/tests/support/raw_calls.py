@@ -1,0 +1,20 @@
+"""Calls whose messages are any JSON object, for tests that send or answer what no declared call would."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshfold.mesh.protocol.call import Call
+
+
+def raw_call(name: str, *, about_routes: bool = False) -> Call[dict[str, Any], dict[str, Any]]:
+    return Call(
+        name,
+        dict,
+        dict,
+        answered_by="node",
+        timeout_s=30.0,
+        repeatable=True,
+        changes_mesh=False,
+        about_routes=about_routes,
+    )

@@ -1,0 +1,19 @@
+"""What a running node says is wrong with it."""
+
+from __future__ import annotations
+
+from meshfold.mesh import Node
+from meshfold.mesh.protocol.findings import findings
+from meshfold.mesh.protocol.problem import Kind
+
+
+async def told_by(node: Node) -> list[str]:
+    """The lines of the errors that a node lists in its report."""
+    return [problem.line for problem in (await node.report()).problems if problem.severity == "error"]
+
+
+async def found_at(node: Node, kind: Kind) -> str:
+    """The texts of the findings of one kind in the report of a node."""
+    return "; ".join(
+        problem.text for problem in findings({node.name: await node.report()}) if problem.kind == kind
+    )

@@ -1,0 +1,104 @@
+"""`meshfold up`: a whole mesh on this machine. The package `demo` runs it."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from meshfold.ops.cli import ui
+from meshfold.ops.cli.interrupts import exit_on_interrupt
+from meshfold.ops.cli.options import AsJson, HealthListen, LogFormat, LogLevel
+from meshfold.ops.cli.support import configure_logs, emit, parse_duration, say
+from meshfold.ops.console.listener import listen_on
+from meshfold.ops.lookup.problems import problem_lines
+
+if TYPE_CHECKING:
+    from meshfold.ops.demo.summary import Summary
+    from rich.live import Live
+
+__all__ = ("up",)
+
+
+def up(
+    nodes: Annotated[
+        int, typer.Option(help="mesh members: edge, hub and further readers", min=2, max=16)
+    ] = 2,
+    voters: Annotated[
+        int | None,
+        typer.Option(
+            help="members that keep the control log: 1, 3, 5 or 7; default 3 where there are so many, else 1"
+        ),
+    ] = None,
+    for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")] = None,
+    as_json: AsJson = False,
+    folder: Annotated[Path | None, typer.Option("--dir", help="keep the state here for the next run")] = None,
+    log_level: LogLevel = None,
+    log_format: LogFormat = None,
+    otlp: Annotated[
+        str | None, typer.Option("--otlp", help="post traces to this receiver, such as http://127.0.0.1:4318")
+    ] = None,
+    health_listen: HealthListen = None,
+    with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
+) -> None:
+    """Run a whole sealed mesh on this machine.
+
+    Example: meshfold up --for 15s --json
+    """
+    with exit_on_interrupt():
+        import asyncio
+
+        from meshfold.ops.demo.supervisor import Supervisor
+        from meshfold.ops.demo.view import render
+
+    configure_logs(log_level, log_format)
+    for_s = None if for_ is None else parse_duration(for_, "--for")
+    live: Live | None = None
+    if not as_json and sys.stdout.isatty():
+        import rich.live
+
+        live = rich.live.Live(auto_refresh=False)
+
+    def show(summary: Summary) -> None:
+        if live is not None:
+            live.update(render(summary), refresh=True)
+
+    async def run() -> tuple[int, Summary | None]:
+        supervisor = Supervisor(
+            nodes=nodes,
+            voters=voters,
+            for_s=for_s,
+            folder=folder,
+            say=say,
+            show=show if live else None,
+            otlp=otlp,
+            health_listen=health_listen,
+            beside=partial(ui.console_of, listen_on(ui.ANY_PORT)) if with_ui else None,
+        )
+        return await supervisor.run()
+
+    with live or contextlib.nullcontext():
+        code, summary = asyncio.run(run())
+    if summary is None:
+        emit(
+            {"stopped": "before it was ready"},
+            as_json=as_json,
+            lines=lambda _: ["stopped before it was ready"],
+        )
+    else:
+        emit(summary, as_json=as_json, lines=_lines)
+    raise typer.Exit(code)
+
+
+def _lines(summary: Summary) -> list[str]:
+    broker = summary.broker
+    delivered = sum(row.delivered for row in summary.routes)
+    return [
+        f"{len(summary.routes)} routes, {delivered} events delivered, {summary.unexplained} unexplained",
+        f"{len(summary.refused)} refusals; leader {summary.leader.node} in term {summary.leader.term}",
+        f"{broker.frames_seen} frames seen by the tap, plaintext found {broker.plaintext_found}, control found {broker.control_found}",
+        *problem_lines(summary.problems, summary.warnings),
+    ]

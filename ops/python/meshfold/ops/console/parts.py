@@ -1,0 +1,114 @@
+"""What the survey sends to the pages. `at` is when a node was asked, in seconds of the console's monotonic clock."""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+from meshfold.mesh.protocol.call import Record
+from meshfold.mesh.protocol.flow_totals import Backlog, Reading, Totals
+from meshfold.mesh.protocol.leaders import GroupState
+from meshfold.mesh.protocol.link_report import LaneRow, LinkReport
+from meshfold.mesh.protocol.report import Disk, TaskRow
+from meshfold.mesh.protocol.route_rows import RouteRow
+
+__all__ = (
+    "CatalogPart",
+    "FlowPart",
+    "MeshPart",
+    "SitePart",
+    "StatusPart",
+    "SurveyPart",
+    "TotalsPart",
+    "site_of",
+)
+
+#: A link reports counts, and they rise in steps. Rates are averages over this many answers.
+SAMPLES_MAX: Final = 10
+
+
+class MeshPart(Record, frozen=True, kw_only=True):
+    """The mesh as a whole."""
+
+    name: str
+    user: str
+    administers: bool
+    nodes: list[str]
+    silent: list[str]
+    voters: list[str]
+    groups: list[GroupState]
+    #: the lines of the errors and of the warnings, and the nodes that have an error
+    problems: list[str]
+    warnings: list[str]
+    troubled: list[str]
+
+
+class StatusPart(Record, frozen=True, kw_only=True):
+    """What the pages show of the report of a node."""
+
+    host: str
+    site: str
+    disk: Disk | None
+    delay_ms: int
+    #: how far its clock is ahead of the console's
+    ahead_ms: int
+    rejected: dict[str, int]
+    work: list[TaskRow]
+    at: float
+
+
+class TotalsPart(Totals, frozen=True, kw_only=True):
+    """The sums of a node, the number of routes that it shares, and the first routes with a backlog."""
+
+    shared: int
+    waiting: list[str]
+    at: float
+
+
+class FlowPart(Record, frozen=True):
+    """What a node reads, and what waits in its outboxes."""
+
+    routes: list[Reading]
+    outboxes: list[Backlog]
+    at: float
+
+
+class CatalogPart(Record, frozen=True):
+    """The routes that a node shares."""
+
+    routes: list[RouteRow]
+    at: float
+
+
+class SitePart(Record, frozen=True, kw_only=True):
+    """Another site, as the node at this end of its link reports it."""
+
+    site: str
+    state: str
+    heard_ms: int
+    routes: list[LaneRow]
+    #: the last counts of both directions with their times, and the events per second that follow. The first answer has none
+    samples: list[tuple[float, dict[str, int]]]
+    rates: dict[str, float]
+    at: float
+
+
+SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | SitePart
+
+
+def site_of(link: LinkReport, before: SitePart | None, at: float, now: float) -> SitePart:
+    """Return the part for a link that was asked `at` some time, and has answered `now`."""
+    # The metadata of a route can travel ahead of it. Its events count once.
+    routes = [row for row in link.routes if not row.metadata]
+    counts = {way: sum(row.delivered for row in routes if row.direction == way) for way in ("in", "out")}
+    samples = [*(before.samples if before else ()), (now, counts)][-SAMPLES_MAX:]
+    begun, first = samples[0]
+    rates = {way: max(0, counts[way] - first[way]) / (now - begun) for way in counts if now > begun}
+    return SitePart(
+        site=link.site,
+        state=link.state,
+        heard_ms=link.heard_ms,
+        routes=routes,
+        samples=samples,
+        rates=rates,
+        at=at,
+    )

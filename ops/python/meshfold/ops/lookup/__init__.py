@@ -1,0 +1,3 @@
+"""What the commands, the console and `meshfold up` all do with a running mesh."""
+
+__all__ = ()

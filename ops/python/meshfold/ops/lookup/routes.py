@@ -1,0 +1,151 @@
+"""The routes of a mesh, as their owners describe them."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
+
+import msgspec
+from meshfold.core import Address, Route, Schema
+from meshfold.core.errors import MeshfoldError
+from meshfold.core.model.route import Secrecy
+from meshfold.mesh.protocol.call import Record
+from meshfold.mesh.protocol.route_rows import AskRows, RouteRow
+from meshfold.mesh.protocol.store import DURABLE_STATE, AskState, RouteState
+from meshfold.ops.lookup.answers import not_found, require_answer
+
+if TYPE_CHECKING:
+    from meshfold.mesh.node import Node
+
+__all__ = (
+    "LOAD_S",
+    "Catalog",
+    "MeshRoute",
+    "ReadArguments",
+    "catalog_of",
+    "describe_route",
+    "find_route",
+    "read_arguments",
+    "stored_if_known",
+    "stored_state",
+)
+
+ASK_S: Final = 3.0
+#: A stored history up to this size is searched for the latest values. Of a larger one, only the end is read.
+SEARCH_BYTES_MAX: Final = 2 * 1024 * 1024
+#: Seconds to wait for stored values.
+LOAD_S: Final = 30.0
+
+
+class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """A route. The fields of a `RouteRow` are those of its busiest owner `node`; they are None if only the store knows it."""
+
+    route: str
+    address: str
+    schema: dict[str, Any]
+    schema_id: str | None = None
+    secrecy: Secrecy
+    direction: Literal["local", "share", "read"] | None = None
+    live: bool | None = None
+    published: int | None = None
+    node: str | None
+    #: the events that each has published
+    owners: dict[str, int]
+    readers: list[str] | None = None
+    #: the nodes that have the route, but do not share it
+    local: list[str] = []
+
+    def as_route(self) -> Route[Any]:
+        """Return it with the schema that its owner names."""
+        return Route(Address.parse(self.address), Schema.from_descriptor(self.schema), self.secrecy)
+
+
+class Catalog(Record, frozen=True):
+    """Routes by address, and the nodes that did not answer."""
+
+    routes: list[MeshRoute]
+    silent: tuple[str, ...]
+
+
+class ReadArguments(TypedDict, total=False):
+    """Arguments of `Node.read`."""
+
+    contract: str
+    since: Literal["last"]
+
+
+async def catalog_of(node: Node, only: Address | None = None) -> Catalog:
+    """Return all routes that the nodes know, or only one.
+
+    :raises TransportTimeout: if no node answers
+    """
+    asked = AskRows(("routes",), None if only is None else [only.short])
+    everyone = require_answer(await node.inspector.rows(asked))
+    rows = [(name, row) for name, answer in everyone.answers.items() for row in answer.routes]
+    rows = [(name, row) for name, row in rows if only is None or row.address == only.text]
+    rows.sort(key=lambda named: (named[1].address, named[1].direction == "share", named[1].published))
+    groups = groupby(rows, lambda named: named[1].address)
+    return Catalog([_merged(list(group)) for _, group in groups], everyone.silent)
+
+
+def _merged(rows: list[tuple[str, RouteRow]]) -> MeshRoute:
+    node, busiest = rows[-1]
+    return MeshRoute(
+        **msgspec.structs.asdict(busiest),
+        node=node,
+        owners={name: row.published for name, row in rows if row.direction == "share"},
+        readers=sorted(name for name, row in rows if row.direction == "read"),
+        local=sorted(name for name, row in rows if row.direction == "local"),
+    )
+
+
+async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, ...]]:
+    """Return a route, and the nodes that did not answer. A durable route is also found while its owner is offline.
+
+    :raises ConfigError: if there is no such route
+    :raises TransportTimeout: if a node that did not answer may know it
+    """
+    address = Address.parse(text)
+    catalog = await catalog_of(node, address)
+    if catalog.routes:
+        return catalog.routes[0], catalog.silent
+    stored = await stored_if_known(node, text)
+    if stored is None:
+        raise not_found(f"route {text}", catalog.silent, "`meshfold route ls` lists them")
+    route = MeshRoute(
+        route=address.short,
+        address=address.text,
+        schema=stored.schema,
+        secrecy=cast("Secrecy", stored.secrecy),
+        node=None,
+        owners={},
+    )
+    return route, catalog.silent
+
+
+async def stored_state(node: Node, text: str) -> RouteState | None:
+    """Return what the voters know of a durable route; None for another route. Raises as `Node.query`."""
+    return (await node.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
+
+
+async def stored_if_known(node: Node, text: str) -> RouteState | None:
+    """As `stored_state`, but None also if the voters do not say."""
+    try:
+        async with asyncio.timeout(2 * ASK_S):
+            return await stored_state(node, text)
+    except (MeshfoldError, TimeoutError):
+        return None
+
+
+async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
+    """Return a route, and the arguments with which `Node.read` gives its current values. Raises as `describe_route`."""
+    route, _ = await describe_route(node, text)
+    stored = None if route.owners and route.published and route.live else await stored_if_known(node, text)
+    return route.as_route(), ReadArguments() if stored is None else read_arguments(stored)
+
+
+def read_arguments(stored: RouteState) -> ReadArguments:
+    """Return the arguments with which `Node.read` gives the current values of a durable route."""
+    is_short = stored.contract == "latest" or stored.size_bytes <= SEARCH_BYTES_MAX
+    return {"contract": "latest"} if is_short else {"since": "last"}

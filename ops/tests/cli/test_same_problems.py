@@ -1,0 +1,91 @@
+"""The commands, the console and the health pages name the same problems."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from meshfold.core import Schema, route
+from meshfold.core.actors import Network, Stop, actor
+from meshfold.core.concurrency.scope import Scope
+from meshfold.mesh.node.local import LocalMesh
+from meshfold.mesh.protocol.report import Disk
+from meshfold.mesh.telemetry.metrics import render
+from meshfold.mesh.telemetry.readiness import page_of, readiness_checks
+from meshfold.ops.cli.mesh_checks import inspect_mesh
+from meshfold.ops.cli.problem_checks import problem_checks
+from meshfold.ops.cli.status import status_of
+from meshfold.ops.cli.top import Sampler
+from meshfold.ops.console.parts import MeshPart
+from meshfold.ops.console.survey import Survey
+from waiting import until
+
+LEVEL = route("edge", "tank", "level", schema=Schema.int())
+#: The beginning of each problem that the test causes. A machine under load may add others.
+ERRORS = (
+    "edge: the database refuses the login",
+    "edge: plant/historian: the actor has stopped: ConnectionError: it is down",
+    "edge: the audit log is lost",
+    "edge has 1 MiB left for its state",
+)
+WARNINGS = (
+    "exceptions in observers or operators since the start",
+    f"500 events of {LEVEL.text} wait in a stream",
+)
+
+
+@actor
+def insert(row: int) -> None:
+    raise ConnectionError("it is down")
+
+
+def named(*lines: str) -> set[str]:
+    return {problem for problem in (*ERRORS, *WARNINGS) if any(problem in line for line in lines)}
+
+
+async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
+        await until(lambda: hub.session.runtime.directory.alive(bytes.fromhex(edge.id)))
+        assert not named(*(await status_of(operator)).problems)
+        edge.graph.problems.report("database", "the database refuses the login", fix="renew the password")
+        edge.session.runtime.problems.report("test", "the audit log is lost")
+        monkeypatch.setattr(edge.session.reporter, "_disk", lambda: Disk(2**20, 2**30))
+        with edge.graph.stream(LEVEL), Network(edge.graph, "plant") as net:
+            edge.graph.publish_many(LEVEL, range(500))
+            net.add("historian", insert, on_failure=Stop())
+            net.start()
+            net.publish("historian.row", 1)
+            await until(lambda: len(edge.graph.problems.open()) == 2)
+
+            status, top, doctor, report = await asyncio.gather(
+                status_of(operator), Sampler(operator, "rate").sample(), inspect_mesh(operator), edge.report()
+            )
+            async with Scope("console") as scope:
+                survey = Survey(operator, scope)
+
+                def has_heard_edge() -> bool:
+                    survey.step()
+                    part = survey.parts.get("mesh")
+                    return isinstance(part, MeshPart) and ERRORS[0] in str(part.problems)
+
+                await until(has_heard_edge)
+                console = survey.parts["mesh"]
+                assert isinstance(console, MeshPart)
+
+    for shown in (status, top, console):
+        assert (named(*shown.problems), named(*shown.warnings)) == (set(ERRORS), set(WARNINGS))
+    checks = problem_checks(doctor.problems, doctor.reports, doctor.voters)
+    assert named(*(check.detail for check in checks if not check.ok)) == set(ERRORS)
+    assert named(*(check.detail for check in checks if check.warn)) == set(WARNINGS)
+    readiness = readiness_checks(report)
+    assert named(page_of("readyz", readiness, verbose=True)[1]) == {*ERRORS, *WARNINGS}
+    assert not named(*(check.detail for check in readiness if check.result == "failed"))
+    metrics = render([report]).decode()
+    for kind, severity, count in (
+        ("app", "error", 2),
+        ("node", "error", 1),
+        ("disk", "error", 1),
+        ("failures", "warning", 1),
+        ("backlog", "warning", 1),
+    ):
+        assert f'meshfold_problems{{kind="{kind}",node="edge",severity="{severity}"}} {count}.0' in metrics

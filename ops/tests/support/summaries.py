@@ -1,0 +1,19 @@
+"""The summary of a run of `meshfold up` that went well."""
+
+from __future__ import annotations
+
+from healthy_node import FLOW
+from meshfold.ops.demo.summary import BrokerView, ControlLeader, Summary
+from msgspec.structs import replace
+
+GOOD = Summary(
+    ready_s=1.0,
+    nodes=[],
+    routes=[FLOW, replace(FLOW, delivered=0)],
+    unexplained=0,
+    refused=[],
+    leader=ControlLeader("control", "hub", 1, "control:1", ("hub",)),
+    broker=BrokerView("2.14.3", frames_seen=5, plaintext_found=0, control_found=1),
+    problems=[],
+    warnings=[],
+)
