@@ -11,7 +11,7 @@ from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.protocol.call import Answers, Record
 from meshfold.mesh.protocol.node_queries import AUDIT, AskAudit, AuditTail
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
 from msgspec import structs
 
@@ -74,7 +74,7 @@ def _from_file(path: Path) -> AuditTail:
 
 @on_mesh
 def log(
-    call: Call,
+    call: Invocation,
     node: Annotated[
         str | None, typer.Option("--node", help="one node; default: everyone that is here")
     ] = None,

@@ -8,13 +8,13 @@ import typer
 from meshfold.mesh.protocol.flow_totals import FlowAudit, behind_text, refetched_text
 from meshfold.mesh.protocol.route_rows import FlowRow, QueueRow
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 __all__ = ("flow",)
 
 
 @on_mesh
-def flow(call: Call) -> None:
+def flow(call: Invocation) -> None:
     """The accounting equation of every route at every reader, a line for each life of its producer.
 
     A reader inside a node, such as a stream, has a line if it has dropped events, or events wait for it.

@@ -27,7 +27,7 @@ from meshfold.ops.cli.mesh_checks import (
     store_check,
 )
 from meshfold.ops.cli.monitor import monitor_check, server_info
-from meshfold.ops.cli.options import Call
+from meshfold.ops.cli.options import Invocation
 from meshfold.ops.cli.problem_checks import problem_checks
 
 __all__ = ("exporter_check", "run_checks")
@@ -36,7 +36,7 @@ __all__ = ("exporter_check", "run_checks")
 EXPORTER_S = 2.0
 
 
-def run_checks(call: Call, monitor: str | None = None) -> list[Check]:
+def run_checks(call: Invocation, monitor: str | None = None) -> list[Check]:
     """Run all checks.
 
     :param monitor: monitoring address of the server, or None to skip its check

@@ -8,7 +8,7 @@ import typer
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.control_log import LOG_USAGE, LogUsage
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
     from meshfold.mesh import Node
@@ -22,7 +22,7 @@ Prefix = Annotated[str, typer.Argument(help="the beginning of the keys, such as 
 
 @app.command()
 @on_mesh
-def usage(call: Call) -> None:
+def usage(call: Invocation) -> None:
     """How much of the control log the keys of each owner take up.
 
     Example: meshfold control usage
@@ -39,7 +39,7 @@ def usage(call: Call) -> None:
 
 @app.command()
 @on_mesh
-def ls(call: Call, prefix: Prefix = "app/") -> None:
+def ls(call: Invocation, prefix: Prefix = "app/") -> None:
     """List keys, with the size of their values.
 
     Example: meshfold control ls app/edge/
@@ -57,7 +57,7 @@ def ls(call: Call, prefix: Prefix = "app/") -> None:
 @app.command()
 @on_mesh
 def rm(
-    call: Call,
+    call: Invocation,
     key: Annotated[str, typer.Argument(help="a key, or with --all the beginning of keys")],
     every: Annotated[bool, typer.Option("--all", help="delete every key that begins so")] = False,
 ) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 import typer
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 __all__ = ("doctor",)
 
 
 @on_mesh
 def doctor(
-    call: Call,
+    call: Invocation,
     monitor: Annotated[
         str | None, typer.Option(help="the server's monitoring address, for what a client cannot see of it")
     ] = None,

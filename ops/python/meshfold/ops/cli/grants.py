@@ -24,7 +24,7 @@ from meshfold.mesh.protocol.grants import (
 )
 from meshfold.mesh.protocol.node_queries import EXPLAIN, AskExplain
 from meshfold.ops.cli.keys import epochs_of
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.cli.support import parse_duration
 from meshfold.ops.lookup.grants import revoke_grant
 
@@ -56,7 +56,7 @@ Actions = Annotated[list[str], typer.Option("--action", help="META_READ, PAYLOAD
 
 @app.command("ls")
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List grants.
 
     Example: meshfold grant ls
@@ -121,7 +121,7 @@ def pattern_of(text: str, actions: Action) -> str:
 @app.command()
 @on_mesh
 def issue(
-    call: Call,
+    call: Invocation,
     node_name: NodeName,
     pattern: Pattern,
     action: Actions,
@@ -245,7 +245,7 @@ def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
 @app.command()
 @on_mesh
 def attenuate(
-    call: Call,
+    call: Invocation,
     grant_id: Annotated[str, typer.Argument(help="a grant that you hold, or the beginning of its id")],
     public_key: Annotated[
         str, typer.Argument(help="whom to pass it on to: node's public key in hex, see `status --json`")
@@ -289,7 +289,9 @@ def attenuate(
 
 @app.command()
 @on_mesh
-def show(call: Call, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]) -> None:
+def show(
+    call: Invocation, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
+) -> None:
     """Show a grant link by link.
 
     Example: meshfold grant show 3f2a
@@ -313,7 +315,7 @@ def show(call: Call, grant_id: Annotated[str, typer.Argument(help="its id, or th
 @app.command()
 @on_mesh
 def revoke(
-    call: Call, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
+    call: Invocation, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
 ) -> None:
     """Revoke a grant: the policy epoch rises and every node that is here refuses it.
 
@@ -328,7 +330,7 @@ def revoke(
 @app.command()
 @on_mesh
 def explain(
-    call: Call,
+    call: Invocation,
     node_name: NodeName,
     route: RouteText,
     action: Annotated[str, typer.Option("--action", help="one action")] = "META_READ",

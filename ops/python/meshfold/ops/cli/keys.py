@@ -18,7 +18,7 @@ from meshfold.mesh.protocol.keys import (
     Shredding,
     ShredKey,
 )
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.cli.support import say
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def epochs_of(policy: PolicyRecord, pattern: str) -> tuple[int, ...]:
 
 @app.command("ls")
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List the nodes of the key tree whose epoch was ever raised; the others stand at 0.
 
     Example: meshfold key ls
@@ -63,7 +63,7 @@ def ls(call: Call) -> None:
 
 @app.command()
 @on_mesh
-def rotate(call: Call, route: Target) -> None:
+def rotate(call: Invocation, route: Target) -> None:
     """Begin a new epoch for a route, or for everything below a prefix. Nothing is lost; old keys open nothing new.
 
     Example: meshfold key rotate edge/host/cpu
@@ -85,7 +85,7 @@ def rotate(call: Call, route: Target) -> None:
 @app.command()
 @on_mesh
 def shred(
-    call: Call,
+    call: Invocation,
     route: Annotated[str, typer.Argument(help="a route declared with shreddable=True")],
     epoch: Annotated[int, typer.Argument(help="the epoch to erase, see `key ls`", min=0, max=65_535)],
 ) -> None:

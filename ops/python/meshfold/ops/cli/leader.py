@@ -10,7 +10,7 @@ from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
     from meshfold.mesh import Node
@@ -20,7 +20,7 @@ __all__ = ("leader",)
 
 @on_mesh
 def leader(
-    call: Call,
+    call: Invocation,
     group: Annotated[str, typer.Argument(help="`control`, or the name of an election or a singleton")],
     step_down: Annotated[
         bool, typer.Option("--step-down", help="make the leader give way to another")

@@ -12,7 +12,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action, ExitCode
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.ops.cli.grants import key_of, pattern_of
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.cli.support import parse_duration, say
 
 if TYPE_CHECKING:
@@ -57,13 +57,13 @@ OtherRelay = Annotated[
 ]
 
 
-def _context(call: Call) -> Context:
+def _context(call: Invocation) -> Context:
     from meshfold.mesh.member.config.find_mesh import find_mesh
 
     return find_mesh(call.context, None, call.options())[0]
 
 
-def _folders(call: Call, site: str | None) -> list[LinkFolder]:
+def _folders(call: Invocation, site: str | None) -> list[LinkFolder]:
     from meshfold.mesh.sites import LinkFolder
 
     state_dir = _context(call).state_dir
@@ -105,7 +105,7 @@ def _rules(
 @app.command()
 @on_mesh
 def invite(
-    call: Call,
+    call: Invocation,
     site: Site,
     relay: Annotated[str, typer.Option("--relay", help="URL of a NATS server that both sites can reach")],
     out: Annotated[Path, typer.Option("--out", help="the file for the token, which is secret")],
@@ -150,7 +150,7 @@ def invite(
 @app.command()
 @on_mesh
 def join(
-    call: Call,
+    call: Invocation,
     token_file: Annotated[
         Path, typer.Option("--token-file", help="what `link invite` wrote at the other site")
     ],
@@ -189,7 +189,7 @@ def join(
 @app.command()
 @on_mesh
 def grant(
-    call: Call,
+    call: Invocation,
     site: Site,
     invitation: Annotated[str, typer.Argument(help="as `link invite` or `link join` printed it")],
     route: Routes = None,
@@ -247,7 +247,7 @@ def grant(
 @app.command()
 @on_mesh
 def run(
-    call: Call,
+    call: Invocation,
     site: Site,
     relay: OtherRelay = None,
     relay_creds: Annotated[
@@ -320,7 +320,7 @@ def _status_lines(document: dict[str, list[LinkReport]]) -> list[str]:
 
 @app.command("ls")
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List the links of this machine, with their proven lag, bytes, backlog and gaps.
 
     Example: meshfold link ls
@@ -355,7 +355,9 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
 
 @app.command()
 @on_mesh
-def verify(call: Call, site: Annotated[str | None, typer.Argument(help="default: all sites")] = None) -> None:
+def verify(
+    call: Invocation, site: Annotated[str | None, typer.Argument(help="default: all sites")] = None
+) -> None:
     """Compare the frames here with the digests that the other site signed, and list the events that differ; exit code 1 then.
 
     Example: meshfold link verify

@@ -24,7 +24,7 @@ from meshfold.mesh.protocol.members import (
 )
 from meshfold.ops.cli.health import health
 from meshfold.ops.cli.interrupts import exit_on_interrupt
-from meshfold.ops.cli.options import AsJson, Call, Chosen, HealthListen
+from meshfold.ops.cli.options import AsJson, Chosen, HealthListen, Invocation
 from meshfold.ops.cli.support import emit, parse_duration, say
 
 if TYPE_CHECKING:
@@ -215,7 +215,7 @@ def _ask_several(chosen: Context, ask: Callable[[Node], Awaitable[AnswerT]]) -> 
     if not ever_changed(chosen.state_dir):
         return None
     try:
-        return Call(str(chosen.path), None, None, False).run(ask)
+        return Invocation(str(chosen.path), None, None, False).run(ask)
     except (NoQuorum, TransportClosed, TransportTimeout) as error:
         say(f"note: only this folder is used; its voter tells the others when it reaches them ({error.what})")
         return None

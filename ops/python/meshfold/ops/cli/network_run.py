@@ -19,7 +19,7 @@ import msgspec
 from meshfold.core import Event
 from meshfold.core.actors import Network
 from meshfold.core.errors import EffectDenied
-from meshfold.ops.cli.options import Call
+from meshfold.ops.cli.options import Invocation
 from meshfold.ops.cli.support import printable, put, say
 from meshfold.ops.packs import Packs
 
@@ -34,7 +34,7 @@ REPORTS_MAX: Final = 2048
 
 @contextlib.contextmanager
 def joined(
-    call: Call, name: str | None, folder: Path | None, config: Path | None, packs: Packs
+    call: Invocation, name: str | None, folder: Path | None, config: Path | None, packs: Packs
 ) -> Generator[dict[str, Any]]:
     """Connect a node, and yield the options that place a network on it."""
     from meshfold.mesh import Node, NodePlacement

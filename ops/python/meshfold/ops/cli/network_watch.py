@@ -19,7 +19,7 @@ from meshfold.core.query.commands import PAGE_ROWS_MAX
 from meshfold.mesh.protocol.call import Answers, Record
 from meshfold.mesh.protocol.node_queries import GRAPH
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call
+from meshfold.ops.cli.options import Invocation
 from meshfold.ops.lookup.answers import not_found, require_answer
 from meshfold.ops.lookup.graph_rows import WIRING, wiring_rows
 from meshfold.ops.terminal import Column, Screen, reasons
@@ -159,7 +159,7 @@ def screen(sample: _Sample) -> Screen:
     return Screen(_COLUMNS, rows, [Text(line, style="yellow") for line in unanswered(sample.silent)])
 
 
-def watch_mesh(call: Call, network: str, every_s: float, for_s: float | None) -> None:
+def watch_mesh(call: Invocation, network: str, every_s: float, for_s: float | None) -> None:
     """Run `meshfold network watch`."""
     watch = Watch(network)
 

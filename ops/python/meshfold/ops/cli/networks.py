@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
-from meshfold.ops.cli.options import AsJson, Call, on_mesh
+from meshfold.ops.cli.options import AsJson, Invocation, on_mesh
 from meshfold.ops.cli.packs import Config
 from meshfold.ops.cli.support import emit, parse_duration
 
@@ -25,7 +25,7 @@ For = Annotated[str | None, typer.Option("--for", help="stop after this time, su
 @app.command()
 @on_mesh
 def run(
-    call: Call,
+    call: Invocation,
     file: File,
     actors: Actors = None,
     node: Annotated[
@@ -135,7 +135,7 @@ def show(
 @app.command()
 @on_mesh
 def watch(
-    call: Call,
+    call: Invocation,
     name: Annotated[str, typer.Argument(help="the name of a network; default: all")] = "",
     every: Annotated[str, typer.Option(help="time between two samples")] = "1s",
     for_: For = None,

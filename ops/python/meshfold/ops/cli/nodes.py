@@ -19,7 +19,7 @@ from meshfold.mesh.protocol.members import (
     RetiredMember,
     WhichMember,
 )
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
     from meshfold.security import PolicyRecord
@@ -36,7 +36,7 @@ def _state(row: RecordedMember) -> str:
 
 
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List everyone who ever became a member, and whether they are here.
 
     Example: meshfold node ls
@@ -53,7 +53,7 @@ def ls(call: Call) -> None:
 
 
 @on_mesh
-def retire(call: Call, node: Which) -> None:
+def retire(call: Invocation, node: Which) -> None:
     """End a membership: its grants and its key are revoked, the keys it had are replaced. There is no way back.
 
     Example: meshfold node retire edge-1
@@ -72,7 +72,7 @@ def retire(call: Call, node: Which) -> None:
 
 
 @on_mesh
-def rm(call: Call, node: Which) -> None:
+def rm(call: Invocation, node: Which) -> None:
     """Forget a retired member; its key stays revoked.
 
     Example: meshfold node rm edge-1
@@ -85,7 +85,7 @@ def rm(call: Call, node: Which) -> None:
 
 @on_mesh
 def decide(
-    call: Call,
+    call: Invocation,
     node: Annotated[str, typer.Argument(help="name of the member of which two copies were seen")],
     incarnation: Annotated[
         str, typer.Argument(help="the life that goes on: 16 hex digits, of `meshfold status --json`")

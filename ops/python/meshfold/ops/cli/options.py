@@ -18,7 +18,7 @@ from meshfold.ops.cli.support import configure_logs, emit
 if TYPE_CHECKING:
     from meshfold.mesh import Node
 
-__all__ = ("AsJson", "Call", "Chosen", "HealthListen", "LogFormat", "LogLevel", "on_mesh")
+__all__ = ("AsJson", "Chosen", "HealthListen", "Invocation", "LogFormat", "LogLevel", "on_mesh")
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ LogFormat = Annotated[str | None, typer.Option("--log-format", help="text or jso
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class Invocation:
     """The shared options of a command that runs on a mesh."""
 
     context: str | None
@@ -101,7 +101,7 @@ def _shared() -> list[inspect.Parameter]:
 
 
 def on_mesh(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the shared options to a command. Pass them as a `Call` in the first argument."""
+    """Add the shared options to a command. Pass them as an `Invocation` in the first argument."""
     hints = get_type_hints(command, include_extras=True)
     own = [
         parameter.replace(annotation=hints[parameter.name])
@@ -112,7 +112,7 @@ def on_mesh(command: Callable[..., None]) -> Callable[..., None]:
         configure_logs(given.pop("log_level"), given.pop("log_format"))
         fields = {name: given.pop(name) for name in ("context", "nats", "creds", "as_json")}
         try:
-            command(Call(**fields), **given)
+            command(Invocation(**fields), **given)
         except BrokenPipeError:
             # The reader of our output has closed it, as `head` does. Click would exit with an error.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

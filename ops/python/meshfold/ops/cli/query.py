@@ -14,7 +14,7 @@ from meshfold.mesh.protocol.call import Answers
 from meshfold.mesh.protocol.named_queries import named_query
 from meshfold.mesh.protocol.route_rows import Rows
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
     from meshfold.mesh.node import Node
@@ -43,7 +43,7 @@ def arguments(pairs: Iterable[str]) -> dict[str, int | str]:
 
 @on_mesh
 def query(
-    call: Call,
+    call: Invocation,
     command: Annotated[str, typer.Argument(metavar="CMD", help=f"one of {', '.join(COMMANDS)}")],
     fields: Annotated[
         list[str] | None,

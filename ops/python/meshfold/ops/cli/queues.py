@@ -10,7 +10,7 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import ExitCode
 from meshfold.mesh.protocol.elections import WORK_LIST, WithTask
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 if TYPE_CHECKING:
     from meshfold.mesh import Node
@@ -80,7 +80,7 @@ def _queue_lines(queue: QueueSnapshot) -> list[str]:
 
 @app.command("ls")
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List the queues that run; exit code 1 if one does not answer. `+` means that more jobs may wait in the route.
 
     Example: meshfold queue ls
@@ -95,7 +95,7 @@ def ls(call: Call) -> None:
 
 @app.command()
 @on_mesh
-def show(call: Call, name: Name) -> None:
+def show(call: Invocation, name: Name) -> None:
     """Show the groups and consumers of a queue, and its newest dead letters with their reasons.
 
     Example: meshfold queue show thumbnails
@@ -106,7 +106,7 @@ def show(call: Call, name: Name) -> None:
 @app.command()
 @on_mesh
 def redrive(
-    call: Call,
+    call: Invocation,
     name: Name,
     job: Annotated[list[str] | None, typer.Option("--job", help="the id of a job; default: all")] = None,
 ) -> None:

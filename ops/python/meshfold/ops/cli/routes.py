@@ -30,7 +30,7 @@ from meshfold.mesh.protocol.node_queries import LATEST, AskLatest, QueriedEvent
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.protocol.store import DURABLE_PURGE, Purge, Retention
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
 from meshfold.ops.lookup.routes import (
     LOAD_S,
@@ -166,7 +166,7 @@ def _catalog_line(route: MeshRoute) -> str:
 
 @app.command("ls")
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List routes; exit code 1 if a node did not answer.
 
     Example: meshfold route ls
@@ -178,7 +178,7 @@ def ls(call: Call) -> None:
 
 @app.command()
 @on_mesh
-def show(call: Call, route: RouteText) -> None:
+def show(call: Invocation, route: RouteText) -> None:
     """Show a route's address, schema, owner and readers; of a durable route also its retention and what is stored.
 
     Exit code 1 if a node did not answer.
@@ -196,7 +196,7 @@ def show(call: Call, route: RouteText) -> None:
 @app.command()
 @on_mesh
 def purge(
-    call: Call,
+    call: Invocation,
     route: RouteText,
     yes: Annotated[bool, typer.Option("--yes", help="confirm that its events are lost")] = False,
 ) -> None:
@@ -217,7 +217,7 @@ def purge(
 
 @app.command()
 @on_mesh
-def latest(call: Call, route: RouteText) -> None:
+def latest(call: Invocation, route: RouteText) -> None:
     """The latest event of a route, by its time if several nodes publish. It is one event, also if the route has many keys.
 
     Of a value of more than 64 KiB it shows only the size.
@@ -254,7 +254,7 @@ def _line(event: QueriedEvent) -> str:
 @app.command()
 @on_mesh
 def watch(
-    call: Call,
+    call: Invocation,
     route: RouteText,
     count: Annotated[int, typer.Option(help="stop after so many events; 0: never", min=0)] = 0,
 ) -> None:
@@ -287,7 +287,7 @@ def watch(
 @app.command()
 @on_mesh
 def publish(
-    call: Call,
+    call: Invocation,
     route: RouteText,
     value: Annotated[str, typer.Argument(help="JSON, or - for one value a line from stdin")],
     schema: Annotated[

@@ -34,7 +34,7 @@ def run_on_mesh(
     publishing: bool,
     needs_keys: bool = True,
 ) -> T:
-    """Run `work(node)` in the mesh of `context`. Raises as `Call.run` does."""
+    """Run `work(node)` in the mesh of `context`. Raises as `Invocation.run` does."""
     found, _ = find_mesh(context, None, options)
     with contextlib.ExitStack() as held:
         if publishing and found.member:

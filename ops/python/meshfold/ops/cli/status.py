@@ -13,7 +13,7 @@ from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.leaders import GroupState, control_of, groups_of
 from meshfold.mesh.protocol.problem import Problem, lines_of
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.answers import require_answer
 from meshfold.ops.lookup.problems import problem_lines, problems_of
 
@@ -49,7 +49,7 @@ class Status(Record, frozen=True, kw_only=True):
 
 
 @on_mesh
-def status(call: Call) -> None:
+def status(call: Invocation) -> None:
     """Who is here, who leads, and the problems that somebody has to solve; exit code 1 if there is one, a node did not answer, or no voter leads.
 
     Warnings are printed too, but do not change the exit code.

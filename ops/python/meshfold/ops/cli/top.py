@@ -25,7 +25,7 @@ from meshfold.mesh.protocol.problem import lines_of
 from meshfold.mesh.protocol.report import AskReport
 from meshfold.mesh.protocol.route_rows import AskRows, Rows
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.cli.support import parse_duration
 from meshfold.ops.lookup.problems import problem_lines, problems_of
 from msgspec import structs
@@ -134,7 +134,7 @@ class Sampler:
 
 @on_mesh
 def top(
-    call: Call,
+    call: Invocation,
     every: Annotated[str, typer.Option("--every", help="time between two looks, such as 1s")] = "1s",
     for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 1m")] = None,
     by: Annotated[Sort, typer.Option("--sort", help="what comes first")] = "rate",

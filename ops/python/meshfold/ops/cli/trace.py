@@ -10,7 +10,7 @@ from meshfold.core import Address, parse_event_id
 from meshfold.core.errors import WiringError
 from meshfold.mesh.protocol.traces import AskTrace, Span, Trace
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.lookup.traces import find_spans
 
 __all__ = ("trace", "trace_query", "tree")
@@ -32,7 +32,7 @@ def trace_query(text: str) -> AskTrace:
 
 @on_mesh
 def trace(
-    call: Call,
+    call: Invocation,
     what: Annotated[str, typer.Argument(help="an event id, a trace id, or a route: its newest traced event")],
 ) -> None:
     """The spans of a trace over all nodes, as a tree; exit code 1 if no node remembers one, or one did not answer.

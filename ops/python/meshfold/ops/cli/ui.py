@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 from meshfold.ops.cli.support import say
 from meshfold.ops.console.listener import listen_on
 
@@ -28,7 +28,7 @@ ANY_PORT: Final = "127.0.0.1:0"
 
 @on_mesh
 def ui(
-    call: Call,
+    call: Invocation,
     listen: Annotated[str, typer.Option(help="an address on loopback; port 0 takes a free port")] = ANY_PORT,
     browser: Annotated[bool, typer.Option(help="open the link, if this is a terminal on a desktop")] = True,
 ) -> None:

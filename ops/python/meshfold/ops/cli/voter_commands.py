@@ -11,7 +11,7 @@ import typer
 from meshfold.mesh.protocol.voters import VOTER_GRACE, GracePeriod, SetGrace, VoterListing
 from meshfold.ops.cli.ask_all import exit_code
 from meshfold.ops.cli.members import PassphraseFile, root_lock
-from meshfold.ops.cli.options import AsJson, Call, on_mesh
+from meshfold.ops.cli.options import AsJson, Invocation, on_mesh
 from meshfold.ops.cli.support import emit, parse_duration, say
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def _lines(listing: VoterListing) -> list[str]:
 
 
 def _change(
-    call: Call,
+    call: Invocation,
     change: Callable[[VoterAdmin], Awaitable[None]],
     passphrase_file: Path | None,
     key_file: Path | None,
@@ -76,7 +76,7 @@ def _change(
 
 @app.command()
 @on_mesh
-def ls(call: Call) -> None:
+def ls(call: Invocation) -> None:
     """List the voters, and how many more may fail; exit code 1 if none leads.
 
     Example: meshfold voter ls
@@ -89,7 +89,7 @@ def ls(call: Call) -> None:
 @app.command()
 @on_mesh
 def add(
-    call: Call,
+    call: Invocation,
     name: Member,
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
@@ -105,7 +105,7 @@ def add(
 @app.command()
 @on_mesh
 def remove(
-    call: Call,
+    call: Invocation,
     name: Voter,
     passphrase_file: PassphraseFile = None,
     key_file: KeyFile = None,
@@ -121,7 +121,7 @@ def remove(
 @app.command()
 @on_mesh
 def replace(
-    call: Call,
+    call: Invocation,
     old: Voter,
     new: Member,
     passphrase_file: PassphraseFile = None,
@@ -137,7 +137,7 @@ def replace(
 
 @app.command()
 @on_mesh
-def grace(call: Call, period: Annotated[str | None, typer.Argument(help="15s to 30d")] = None) -> None:
+def grace(call: Invocation, period: Annotated[str | None, typer.Argument(help="15s to 30d")] = None) -> None:
     """Show or set how long routes keep working without a voter.
 
     For that long a producer that hears no voter does not learn of revocations, so a revoked reader can still read its events.

@@ -11,7 +11,7 @@ import msgspec
 import typer
 from meshfold.mesh.protocol.lineage import Cause
 from meshfold.ops.cli.ask_all import exit_code, unanswered
-from meshfold.ops.cli.options import Call, on_mesh
+from meshfold.ops.cli.options import Invocation, on_mesh
 
 __all__ = ("cause_lines", "silent_in", "why")
 
@@ -21,7 +21,7 @@ SAME_MAX: Final = 5
 
 @on_mesh
 def why(
-    call: Call,
+    call: Invocation,
     event: Annotated[str, typer.Argument(help="an event's id")],
     jaeger: Annotated[
         str | None,
