@@ -88,8 +88,12 @@ pub struct Policy {
     pub lease_ns: i64,
     /// Maximum number of deliveries of an entry to a group.
     pub attempts_max: u32,
-    /// How long a returned entry waits before the next attempt, ns.
+    /// How long a returned entry waits before its second attempt, ns.
     pub backoff_ns: i64,
+    /// Each further pause is this much longer than the one before.
+    pub backoff_factor: f64,
+    /// The longest pause, ns.
+    pub backoff_max_ns: i64,
     /// How long a producer waits for a full mailbox with the rule `block`, ns. 0: without limit.
     pub block_ns: i64,
     /// For `WeightedFair`: the number of turns of each key. The default is 1.
@@ -97,6 +101,13 @@ pub struct Policy {
 }
 
 impl Policy {
+    /// How long an entry waits after its attempt with this number has failed, ns. Attempts count from 1.
+    fn pause_ns(&self, attempt: u32) -> i64 {
+        let growth = self.backoff_factor.powf(f64::from(attempt) - 1.0);
+        // The cast saturates, and turns the NaN of zero times infinity into zero.
+        ((self.backoff_ns as f64 * growth) as i64).min(self.backoff_max_ns)
+    }
+
     /// Check the configuration. The error says what is wrong.
     pub fn check(&self) -> Result<(), String> {
         let fits = (1..=CAPACITY_MAX).contains(&self.capacity);
@@ -587,7 +598,7 @@ impl Mailbox {
             self.settle(lease.arrival);
             return;
         }
-        let after = now.saturating_add(self.policy.backoff_ns);
+        let after = now.saturating_add(self.policy.pause_ns(lease.attempt));
         group.lanes.back(&entry.event, lease.arrival, after);
     }
 

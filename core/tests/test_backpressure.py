@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshfold.core import Graph, Route, Schema, WiringError, route, sum_
+from meshfold.core import Graph, Retry, Route, Schema, WiringError, route, sum_
 from meshfold.core.errors import Deadlock, QueueFull, WouldBlock
 from meshfold.core.flow.credit_cycles import credit_cycles
 from meshfold.core.flow.mailbox import MailboxDescriptor
@@ -141,7 +141,7 @@ def test_a_mailbox_keeps_what_the_route_behind_it_has_no_room_for() -> None:
 def test_results_that_begin_a_turn_of_their_own_wait_without_a_number() -> None:
     graph = Graph()
     stream = graph.stream(OUT, capacity=1, overflow="block")
-    box = graph.mailbox("poisoned", MailboxDescriptor(max_attempts=1), schema=FLOAT, poison=OUT)
+    box = graph.mailbox("poisoned", MailboxDescriptor(retry=Retry(0, backoff=0)), schema=FLOAT, poison=OUT)
     consumer = box.consumer()
     for value in range(5):
         box.publish(float(value))

@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshfold.core import Event, Graph, QueueFull, Schema, WiringError, WouldBlock, route
+from meshfold.core import Event, Graph, QueueFull, Retry, Schema, WiringError, WouldBlock, route
 from meshfold.core.errors import LeaseExpired, TooLarge
 from meshfold.core.flow.mailbox import Consumer, Mailbox, MailboxDescriptor
+from meshfold.core.manifest.document import descriptor_of
 from meshfold.core.model.clocks import ManualClock
 
 INT: Schema[int] = Schema.int()
@@ -64,7 +65,7 @@ def releasing() -> Iterator[list[threading.Thread]]:
         {"overflow_policy": "whatever"},
         {"overflow_policy": "drop_oldest", "spill": "folder"},
         {"lease": 0},
-        {"max_attempts": 0},
+        {"retry": 3},
         {"weights": {"a": 0}},
         {"capacity": 1 << 21},
     ],
@@ -507,7 +508,7 @@ def test_given_back_entries_come_first_again_and_say_so() -> None:
 def test_a_lease_that_runs_out_gives_the_entry_to_somebody_else() -> None:
     clock = ManualClock()
     graph = Graph(clock=clock)
-    orders = box(graph, delivery_mode="mpmc_unique", lease=5.0, backoff=1.0)
+    orders = box(graph, delivery_mode="mpmc_unique", lease=5.0, retry=Retry(4, backoff=1.0, factor=1))
     slow, quick = orders.consumer(), orders.consumer()
     orders.publish(1)
     late = slow.receive_nowait()
@@ -542,7 +543,7 @@ def test_a_consumer_that_waits_gets_what_runs_out_without_anybody_else_doing_any
 @pytest.mark.covers("M39")
 def test_after_the_last_attempt_it_goes_to_the_poison_route_with_the_reason() -> None:
     graph = Graph()
-    orders = box(graph, max_attempts=2)
+    orders = box(graph, retry=Retry(1, backoff=0))
     poisoned = collect(graph, orders.poison)
     consumer = orders.consumer()
     event = orders.publish(1)
@@ -606,7 +607,7 @@ def test_nothing_is_lost_or_given_twice(
         ordering_policy=ordering,
         delivery_mode=mode,
         overflow_policy=overflow,
-        max_attempts=1000,
+        retry=Retry(999, backoff=0),
         lease=10.0,
     )
     consumers = [orders.consumer() for _ in range(1 if mode == "mpsc_serial" else 2)]
@@ -648,3 +649,21 @@ def test_nothing_is_lost_or_given_twice(
     values = [value for _, value in done]
     assert len(values) == len(set(values)) == counters.delivered
     assert counters.delivered + sum(counters.dropped.values()) == number
+
+
+def test_the_pauses_of_an_entry_grow_as_its_retry_says_and_survive_a_manifest() -> None:
+    clock = ManualClock()
+    graph = Graph(clock=clock)
+    retry = Retry(4, backoff=1.0, factor=3.0, backoff_max=10.0)
+    orders = box(graph, retry=retry)
+    consumer = orders.consumer()
+    graph.publish(orders.ingress, 7)
+    delivered_at = []
+    for second in range(40):
+        if (delivery := consumer.receive_nowait()) is not None:
+            delivered_at.append(second)
+            delivery.nack()
+        clock.advance(1.0)
+    assert delivered_at == [0, 1, 4, 13, 23]
+    (entry,) = graph.manifest().mailboxes
+    assert descriptor_of(entry).retry == retry

@@ -8,7 +8,7 @@ import sys
 import time
 
 import pytest
-from meshfold.core import MailboxDescriptor, Schema, route
+from meshfold.core import MailboxDescriptor, Retry, Schema, route
 from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.lazy import LazyPayloadSource
@@ -60,7 +60,7 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
         for number, qos in enumerate((0, 5)):
             hub.graph.publish(JOBS, number, qos=qos)
         await shared.reached("durable", WAIT_S)
-        rules = MailboxDescriptor(8, "mpmc_unique", "priority_stable", backoff=0.2)
+        rules = MailboxDescriptor(8, "mpmc_unique", "priority_stable", retry=Retry(4, backoff=0.2, factor=1))
         async with a.queue("ranked", JOBS, rules, lease=LEASE_S).consumer() as consumer:
             urgent = await consumer.areceive()
             await urgent.ack()
@@ -79,7 +79,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS, contract="at_least_once")
         event = hub.graph.publish(JOBS, 1)
-        rules = MailboxDescriptor(8, "mpmc_unique", max_attempts=2)
+        rules = MailboxDescriptor(8, "mpmc_unique", retry=Retry(1, backoff=0))
         queue = a.queue("orders", JOBS, rules, poison=POISON, groups=["print", "bill"], lease=LEASE_S)
         printer = queue.consumer()
         for _ in range(2):
@@ -101,7 +101,7 @@ async def test_the_result_of_an_expired_lease_is_dropped(mesh: LocalMesh) -> Non
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(JOBS, contract="at_least_once")
         hub.graph.publish(JOBS, 1)
-        queue = a.queue("slow", JOBS, MailboxDescriptor(lease=0.2, max_attempts=1000), results=DONE)
+        queue = a.queue("slow", JOBS, MailboxDescriptor(lease=0.2, retry=Retry(999, backoff=0)), results=DONE)
         consumer = queue.consumer()
         late = await consumer.areceive()
         again = await asyncio.to_thread(consumer.receive, WAIT_S)

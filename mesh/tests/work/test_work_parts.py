@@ -9,7 +9,18 @@ from typing import Any
 import pytest
 from meshfold._native import batch_events, unpack_events
 from meshfold.consensus import Token
-from meshfold.core import Event, Graph, MailboxDescriptor, ManualClock, Route, Schema, mean, route, value
+from meshfold.core import (
+    Event,
+    Graph,
+    MailboxDescriptor,
+    ManualClock,
+    Retry,
+    Route,
+    Schema,
+    mean,
+    route,
+    value,
+)
 from meshfold.core.errors import WiringError
 from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, SettleQuery
 from meshfold.mesh.work.operators_task import Build, Wiring, singleton_spec
@@ -169,7 +180,7 @@ def test_wiring_that_would_lose_events_is_refused() -> None:
 @pytest.mark.parametrize("ordering", ["fifo", "priority_stable", "keyed_fifo", "weighted_fair"])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: Any, seed: int) -> None:
-    rules = MailboxDescriptor(256, "mpmc_unique", ordering, lease=2.0, max_attempts=3, backoff=0.25)
+    rules = MailboxDescriptor(256, "mpmc_unique", ordering, lease=2.0, retry=Retry(2, backoff=0.25))
     chance = random.Random(seed)
     host = Host(queue_spec(QueueSettings.of("test", NUMBERS, rules, TOTALS, None, None)))
     alone = Graph(clock=host.clock)

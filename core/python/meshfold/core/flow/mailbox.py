@@ -24,6 +24,7 @@ from meshfold.core.kernel.edge import Edge, counters_of
 from meshfold.core.model.address import escape_token
 from meshfold.core.model.arguments import check_capacity, check_choice
 from meshfold.core.model.event import Event
+from meshfold.core.model.failure_policy import Retry, plain_retry
 from meshfold.core.model.policy import FlowPolicy, overflow_rule
 from meshfold.core.model.registry import Overflow
 from meshfold.core.model.route import Route, route
@@ -67,6 +68,9 @@ _NAME_MAX: Final = 16
 _SPILL_BYTES: Final = 1024 * 1024
 
 
+_AT_ONCE = Retry(4, backoff=0.0)
+
+
 @dataclass(frozen=True, slots=True)
 class MailboxDescriptor:
     """The settings of a mailbox. Times are in seconds.
@@ -82,8 +86,8 @@ class MailboxDescriptor:
         their `ttl` are removed first
     :param ttl: how long an entry may wait for delivery. None: without limit
     :param lease: how long a consumer may take to acknowledge an entry before it is delivered again
-    :param max_attempts: the number of deliveries of an entry to a group before it goes to the poison route
-    :param backoff: how long an entry waits after a failed attempt. It keeps its place in the order
+    :param retry: how often an entry is delivered to a group again before it goes to the poison route, and the pauses before that.
+        During a pause it keeps its place in the order
     :param block_timeout: how long a producer waits before QueueFull. None: without limit
     :param weights: the number of turns of each partition key in `weighted_fair`
     :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full. After a restart,
@@ -99,8 +103,7 @@ class MailboxDescriptor:
     max_bytes: int | None = None
     ttl: float | None = None
     lease: float = 30.0
-    max_attempts: int = 5
-    backoff: float = 0.0
+    retry: Retry = _AT_ONCE
     block_timeout: float | None = None
     weights: Mapping[str, int] = field(default_factory=dict[str, int])
     spill: PathLike[str] | str | None = None
@@ -110,6 +113,7 @@ class MailboxDescriptor:
         check_choice("ordering_policy", self.ordering_policy, get_args(OrderingPolicy))
         check_capacity(self.capacity, "mailbox")
         overflow_rule(self.overflow_policy)
+        plain_retry(self.retry)
         if self.spill is not None and self.overflow_policy != Overflow.BLOCK:
             raise WiringError(
                 f"a mailbox with spill is never full, so the overflow policy {self.overflow_policy} has no effect",
@@ -131,8 +135,10 @@ class MailboxDescriptor:
                 "spills": self.spill is not None,
                 "ttl_ns": int((self.ttl or 0) * 1e9),
                 "lease_ns": int(self.lease * 1e9),
-                "attempts_max": self.max_attempts,
-                "backoff_ns": int(self.backoff * 1e9),
+                "attempts_max": self.retry.times + 1,
+                "backoff_ns": int(self.retry.backoff * 1e9),
+                "backoff_factor": self.retry.factor,
+                "backoff_max_ns": int(self.retry.backoff_max * 1e9),
                 "block_ns": int((self.block_timeout or 0) * 1e9),
                 "weights": dict(self.weights),
             }

@@ -14,6 +14,7 @@ from meshfold._native import check_json
 from meshfold.core.errors import MeshfoldError, WiringError
 from meshfold.core.links.link import LinkCapabilities
 from meshfold.core.model.address import Address
+from meshfold.core.model.failure_policy import Retry
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.schema import Schema
 from meshfold.core.schema.codec import said
@@ -325,7 +326,8 @@ def descriptor_of(entry: MailboxEntry) -> MailboxDescriptor:
     from meshfold.core.flow.mailbox import MailboxDescriptor
 
     try:
-        return MailboxDescriptor(**msgspec.to_builtins(msgspec.convert(entry.descriptor, _Descriptor)))
+        given = msgspec.structs.asdict(msgspec.convert(entry.descriptor, _Descriptor))
+        return MailboxDescriptor(**{name: setting for name, setting in given.items() if setting is not None})
     except msgspec.ValidationError as error:
         raise WiringError(f"mailbox {entry.name[:60]}: {said(error)}", item="descriptor") from None
 
@@ -340,8 +342,7 @@ class _Descriptor(_Base, frozen=True):
     max_bytes: int | None = None
     ttl: float | None = None
     lease: float | None = None
-    max_attempts: int | None = None
-    backoff: float | None = None
+    retry: Retry | None = None
     block_timeout: float | None = None
     weights: dict[str, int] | None = None
     spill: str | None = None

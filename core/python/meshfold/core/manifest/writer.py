@@ -151,6 +151,8 @@ def mailbox_entry(note: MailboxNote) -> MailboxEntry:
     }
     if descriptor.spill is not None:
         said["spill"] = str(descriptor.spill)
+    if "retry" in said:
+        said["retry"] = msgspec.to_builtins(descriptor.retry)
     if "weights" in said:
         said["weights"] = dict(sorted(said["weights"].items()))
     sinks = sorted(r.address for r in note.sinks.values())
