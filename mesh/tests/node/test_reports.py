@@ -39,6 +39,7 @@ async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
         rows = await peer.rows(AskRows(SECTIONS), WAIT_S)
         for section in (rows.routes, rows.queues, rows.bridges):
             assert [row.route for row in section] == [r.text for r in ROUTES]
+        assert rows.schemas == {ROUTES[0].schema.id.hex(): ROUTES[0].schema.descriptor()}
         only = await peer.rows(AskRows(("routes", "later"), [ROUTES[7].text, "no/such/route"]), WAIT_S)
         assert [row.route for row in only.routes] == [ROUTES[7].text] and not only.bridges
         with pytest.raises(WiringError, match="unknown section"):
@@ -63,3 +64,17 @@ async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
             await panel.query(
                 GRAPH, AskGraph("open_payload", {"event": event.id}), node="hub", timeout=WAIT_S
             )
+
+
+async def test_the_sums_of_many_routes_are_used_again_but_reported_problems_are_not(
+    mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold.mesh.node.reporter.MANY_ROWS", 1)
+    async with mesh.node("hub") as hub:
+        streams = [hub.graph.stream(r) for r in ROUTES]
+        assert (await hub.report()).totals.pending == 0
+        hub.graph.publish(ROUTES[0], 1)
+        hub.graph.problems.report("database", "it is down")
+        report = await hub.report()
+        assert (report.totals.pending, streams[0].counters.pending) == (0, 1)
+        assert "hub: it is down" in [problem.text for problem in report.problems]

@@ -38,6 +38,7 @@ from waiting import until
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
 FALSE = route("edge", "line", "pressure", schema=Schema.float("evil"))
 OWN = route("outsider", "misc", "x", schema=Schema.int())
+SCHEMAS = {r.schema.id.hex(): r.schema.descriptor() for r in (FALSE, OWN)}
 #: The calls whose answers have a field without a default, each with a request.
 ASKED: list[tuple[Call[Any, Any], object]] = [
     (REPORT, AskReport()),
@@ -64,7 +65,6 @@ def catalog_row(r: Route[Any], **fields: Any) -> RouteRow:
     row = RouteRow(
         route=r.text,
         address=r.address,
-        schema=r.schema.descriptor(),
         schema_id=r.schema.id.hex(),
         secrecy="sealed",
         direction="share",
@@ -134,7 +134,9 @@ async def test_what_a_node_says_of_routes_counts_as_far_as_its_grants_go(mesh: L
         liar = await narrow(mesh, outsider)
         row = replace(FLOW, route=PRESSURE.text, reader="panel", unexplained=5000)
         renamed = catalog_row(OWN, route=PRESSURE.text)
-        liar.answers("rows", Rows(routes=[catalog_row(FALSE), catalog_row(OWN), renamed], flow=[row]))
+        liar.answers(
+            "rows", Rows(routes=[catalog_row(FALSE), catalog_row(OWN), renamed], flow=[row], schemas=SCHEMAS)
+        )
         liar.answers("latest", {"event": event_document(event) | {"seq": 9, "value": 666.0}})
         latest = await command(mesh, "route", "latest", PRESSURE.text)
         assert latest.out.startswith(f"{PRESSURE.text} #1 1.0 "), latest
@@ -152,7 +154,10 @@ async def test_a_node_that_reads_by_name_is_neither_ended_nor_misled_by_another(
         liar = await narrow(mesh, outsider)
         for document in (
             {"routes": None},
-            {"routes": [catalog_row(FALSE), catalog_row(OWN, schema={"kind": 7})]},
+            {
+                "routes": [catalog_row(FALSE), catalog_row(OWN)],
+                "schemas": SCHEMAS | {OWN.schema.id.hex(): {"kind": 7}},
+            },
         ):
             liar.answers("rows", document)
             async with mesh.node("panel") as panel:

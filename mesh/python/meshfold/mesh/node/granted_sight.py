@@ -86,6 +86,10 @@ class GrantedSight:
         """Whether the sender may read the metadata of a route. There is none to read of an event without a route."""
         return bool(route) and (self._reads_all or self.sees(Action.META_READ, Address.parse(route)))
 
+    def may_read_address(self, address: Address) -> bool:
+        """As `may_read`."""
+        return self._reads_all or self.sees(Action.META_READ, address)
+
     @cached_property
     def _reads_all(self) -> bool:
         """It saves a decision for each route of a report."""

@@ -6,6 +6,7 @@ import os
 import shutil
 import socket
 from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
@@ -19,17 +20,30 @@ from meshfold.mesh.node.route_tables import RouteTables
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol.findings import backlog_problems, bridge_problem
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING, totals_of
+from meshfold.mesh.protocol.flow_totals import ACCOUNTING, Totals, totals_of
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.protocol.problem import Kind, Problem, shortlist
 from meshfold.mesh.protocol.report import AskReport, Disk, MemberRow, Report, SavedTask, VoterReport
-from meshfold.mesh.protocol.route_rows import AskRows, Rows
+from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.security import Identity
 
 __all__ = ("Reporter",)
+
+#: From this number of rows on, their sums are used again, for a second for each of that many rows. Otherwise a console that
+#: asks every few seconds would take most of the node's time.
+MANY_ROWS: Final = 1000
+
+
+class _Sums(NamedTuple):
+    """What a report has of the rows of routes."""
+
+    totals: Totals
+    backlogs: list[Problem]
+    #: until when they are used again, by the node's monotonic clock
+    until_ms: int
 
 
 class Reporter:
@@ -56,6 +70,8 @@ class Reporter:
         self._voter = voter
         self._failover = failover
         self._electorate = electorate
+        #: by the asker's tag, and the state of its grants
+        self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
         self._link: Callable[[Identity], LinkReport | None] = lambda sender: None
 
@@ -78,7 +94,7 @@ class Reporter:
         runtime = self._runtime
         sight = GrantedSight(runtime, sender)
         sight.require_member()
-        rows = await self._tables.whole(sight, AskRows(ACCOUNTING))
+        sums = await self._sums_for(sender, sight)
         voter = await self._voter_report(sight, elections=asked.elections)
         echo_age_s = self._receiver.echo_age_s()
         grant_ends = (link.not_after_ms for grant in runtime.grants.values() for link in grant.links)
@@ -100,14 +116,16 @@ class Reporter:
             grants=len(runtime.grants),
             grants_expire_ms=min(grant_ends, default=None),
             expires_ms={"identity": runtime.identity.not_after_ms, **self._voter.expires_ms},
-            problems=self._problems(sight, rows),
+            problems=self._problems(sight, sums.backlogs),
             failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
             denials=runtime.refusals.denials,
             rejected=dict(runtime.refusals.rejected),
             transport=dict(runtime.transport.counters()),
             spans=runtime.recorder.counters(),
-            shared=sum(sight.may_read(bridge.route.text) for bridge in self._bridges.outgoing.values()),
-            totals=totals_of(rows.flow, rows.queues),
+            shared=sum(
+                sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
+            ),
+            totals=sums.totals,
             work=[row for row in self._failover.task_rows() if sight.may_read(row.route)],
             campaigns=self._electorate.campaigns(),
             leads=self._electorate.leads(),
@@ -115,6 +133,21 @@ class Reporter:
             voter=voter,
             link=self._link(sender),
         )
+
+    async def _sums_for(self, sender: Identity, sight: GrantedSight) -> _Sums:
+        runtime = self._runtime
+        now_ms = runtime.clock.mono_ms()
+        self._sums = {key: sums for key, sums in self._sums.items() if now_ms < sums.until_ms}
+        key = (sender.tag, runtime.book.standing_of(sender.tag))
+        if key in self._sums:
+            return self._sums[key]
+        rows = await self._tables.whole(sight, AskRows(ACCOUNTING))
+        count = len(rows.flow) + len(rows.queues)
+        until_ms = runtime.clock.mono_ms() + 1000 * (count // MANY_ROWS)
+        sums = _Sums(totals_of(rows.flow, rows.queues), backlog_problems(runtime.name, rows), until_ms)
+        if count >= MANY_ROWS:
+            self._sums[key] = sums
+        return sums
 
     def _disk(self) -> Disk | None:
         try:
@@ -148,7 +181,7 @@ class Reporter:
             for unheard in expected.unheard():
                 yield MemberRow(unheard.name, False, expected.listened_s)
 
-    def _problems(self, sight: GrantedSight, rows: Rows) -> list[Problem]:
+    def _problems(self, sight: GrantedSight, backlogs: list[Problem]) -> list[Problem]:
         runtime = self._runtime
         graphs = self._failover.graphs()
         problems = [
@@ -158,7 +191,7 @@ class Reporter:
             *self._control_log_problems(),
             *self._member_problems(),
             *self._bridge_problems(sight),
-            *backlog_problems(runtime.name, rows),
+            *backlogs,
         ]
         forgotten: dict[str, int] = {
             Kind.NODE: runtime.problems.forgotten,

@@ -110,6 +110,8 @@ class _Tables:
         self._bridges = bridges
         self._sight = sight
         self._asked = asked
+        #: the ids of the schemas that the rows so far have brought along
+        self._described: set[str] = set()
         self._terms = failover.terms()
         self._graphs = failover.graphs()
         self._outboxes = {row.route: row for row in outboxes()} if "outboxes" in asked.sections else {}
@@ -134,12 +136,16 @@ class _Tables:
     def rows_of(self, name: str) -> Rows:
         """Return the wanted sections of one route."""
         sections = self._asked.sections
+        routes = self._route_rows(name) if "routes" in sections else []
+        new = [row.schema_id for row in routes if row.schema_id not in self._described]
+        self._described.update(new)
         return Rows(
-            self._route_rows(name) if "routes" in sections else [],
+            routes,
             self._flow_rows(name) if "flow" in sections else [],
             self._queue_rows(name) if "queues" in sections else [],
             self._bridge_rows(name) if "bridges" in sections else [],
             [self._outboxes[name]] if name in self._outboxes else [],
+            schemas={schema_id: self._routes[name].schema.descriptor() for schema_id in new},
         )
 
     @cached_property
@@ -194,7 +200,6 @@ class _Tables:
         row = RouteRow(
             route=name,
             address=route.address,
-            schema=route.schema.descriptor(),
             schema_id=route.schema.id.hex(),
             secrecy=route.secrecy,
             direction=direction,

@@ -107,7 +107,8 @@ class Report(Record, frozen=True, kw_only=True):
     transport: Counts = {}
     spans: Counts = {}
 
-    #: the number of routes that it shares, and the sums of those that it reads
+    #: the number of routes that it shares, and the sums of those that it reads. These and the backlogs among its
+    #: problems can be a second old for each thousand routes
     shared: Figure = 0
     totals: Totals = Totals()
     work: list[TaskRow] = []

@@ -39,8 +39,7 @@ class RouteRow(Record, frozen=True, kw_only=True):
 
     route: Name
     address: Name
-    #: see `Schema.descriptor`
-    schema: dict[str, Any]
+    #: a key of `Rows.schemas`
     schema_id: Name
     secrecy: Secrecy
     direction: Literal["local", "share", "read"]
@@ -163,6 +162,8 @@ class Rows(Record, frozen=True, omit_defaults=True):
     outboxes: list[OutboxRow] = []
     #: the `after` of the next page; None on the last one
     next: Name | None = None
+    #: the `Schema.descriptor` for each id in `routes`. Most routes share theirs with others
+    schemas: dict[Name, dict[str, Any]] = {}
 
 
 class AskRows(Record, frozen=True, omit_defaults=True):
@@ -181,8 +182,9 @@ class AskRows(Record, frozen=True, omit_defaults=True):
 
 def join_rows(parts: Iterable[Rows], following: str | None = None) -> Rows:
     """Return the rows of several pages as one, whose `next` is `following`."""
-    joined = Rows([], [], [], [], [], following)
+    joined = Rows([], [], [], [], [], following, {})
     for part in parts:
+        joined.schemas.update(part.schemas)
         for section in SECTIONS:
             getattr(joined, section).extend(getattr(part, section))
     return joined

@@ -18,6 +18,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.protocol.call import AnswerT
 from meshfold.mesh.protocol.lineage import Cause, check_depth
 from meshfold.mesh.protocol.node_queries import AuditTail, LatestEvent
+from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.report import Report
 from meshfold.mesh.protocol.route_rows import RouteRow, Rows
 from meshfold.mesh.protocol.traces import Trace
@@ -26,7 +27,7 @@ from meshfold.security import GrantBook, Identity
 __all__ = ("check_answer",)
 
 #: Parsed routes that are kept: a live view gets the same ones in every answer.
-ADDRESSES_MAX: Final = 8192
+ADDRESSES_MAX: Final = ROUTES_MAX
 _address = lru_cache(ADDRESSES_MAX)(Address.parse)
 
 _OWNING: Final = (Action.OWN,)
@@ -77,7 +78,7 @@ class _Checks:
         # The reader is the node that answered, whatever a row says. A partition reads an inbox that it owns.
         reader = self._sender.name
         return Rows(
-            routes=[row for row in rows.routes if self._may_describe(row)],
+            routes=[row for row in rows.routes if row.schema_id in rows.schemas and self._may_describe(row)],
             flow=[
                 structs.replace(row, reader=reader)
                 for row in rows.flow
@@ -87,6 +88,7 @@ class _Checks:
             bridges=[row for row in rows.bridges if self._has(row.route, _NEEDED[row.direction])],
             outboxes=[row for row in rows.outboxes if self._has(row.route, _OWNING)],
             next=rows.next,
+            schemas=rows.schemas,
         )
 
     def _may_describe(self, row: RouteRow) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from meshfold.mesh.protocol.call import Record
 from meshfold.mesh.protocol.flow_totals import Backlog, Reading, Totals
@@ -73,9 +73,10 @@ class FlowPart(Record, frozen=True):
 
 
 class CatalogPart(Record, frozen=True):
-    """The routes that a node shares."""
+    """The routes that a node shares, and their schemas by id."""
 
     routes: list[RouteRow]
+    schemas: dict[str, dict[str, Any]]
     at: float
 
 

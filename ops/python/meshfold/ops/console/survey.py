@@ -190,7 +190,7 @@ class Survey:
 
     async def _catalog(self, member: Peer, at: float) -> CatalogPart:
         rows = await member.rows(AskRows(("routes",)))
-        return CatalogPart([row for row in rows.routes if row.direction == "share"], at)
+        return CatalogPart([row for row in rows.routes if row.direction == "share"], rows.schemas, at)
 
     async def _flow(self, member: Peer, at: float) -> FlowPart:
         part = await _flow_of(member, None, at)

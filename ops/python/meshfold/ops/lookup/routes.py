@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, cast
 
@@ -11,7 +12,7 @@ from meshfold.core import Address, Route, Schema
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.route import Secrecy
 from meshfold.mesh.protocol.call import Record
-from meshfold.mesh.protocol.route_rows import AskRows, RouteRow
+from meshfold.mesh.protocol.route_rows import AskRows, RouteRow, Rows
 from meshfold.mesh.protocol.store import DURABLE_STATE, AskState, RouteState
 from meshfold.ops.lookup.answers import not_found, require_answer
 
@@ -86,13 +87,14 @@ async def catalog_of(node: Node, only: Address | None = None) -> Catalog:
     rows = [(name, row) for name, row in rows if only is None or row.address == only.text]
     rows.sort(key=lambda named: (named[1].address, named[1].direction == "share", named[1].published))
     groups = groupby(rows, lambda named: named[1].address)
-    return Catalog([_merged(list(group)) for _, group in groups], everyone.silent)
+    return Catalog([_merged(list(group), everyone.answers) for _, group in groups], everyone.silent)
 
 
-def _merged(rows: list[tuple[str, RouteRow]]) -> MeshRoute:
+def _merged(rows: list[tuple[str, RouteRow]], answers: Mapping[str, Rows]) -> MeshRoute:
     node, busiest = rows[-1]
     return MeshRoute(
         **msgspec.structs.asdict(busiest),
+        schema=answers[node].schemas[busiest.schema_id],
         node=node,
         owners={name: row.published for name, row in rows if row.direction == "share"},
         readers=sorted(name for name, row in rows if row.direction == "read"),

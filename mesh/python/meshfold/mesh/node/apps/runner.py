@@ -62,7 +62,9 @@ async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
     only = [Address.parse(address).short for address in wanted] if len(wanted) <= ONLY_MAX else None
     everyone = await node.inspector.rows(AskRows(("routes",), only))
     return {
-        row.address: Route(Address.parse(row.address), Schema.from_descriptor(row.schema), row.secrecy)
+        row.address: Route(
+            Address.parse(row.address), Schema.from_descriptor(rows.schemas[row.schema_id]), row.secrecy
+        )
         for rows in everyone.answers.values()
         for row in rows.routes
         if row.direction == "share" and row.address in wanted

@@ -76,6 +76,7 @@ export function meshOf(parts) {
       watched: parts[`watched/${name}`] ?? NOTHING,
       site: parts[`link/${name}`],
       shares: (parts[`catalog/${name}`] ?? NOTHING).routes,
+      schemas: parts[`catalog/${name}`]?.schemas,
       silent: mesh.silent.includes(name),
       troubled: mesh.troubled.includes(name),
       voter: mesh.voters.includes(name),
@@ -93,7 +94,7 @@ function routesOf(mesh) {
   const routes = new Map();
   const at = (name) => entry(routes, name, () => ({ name, owners: [], readings: [] }));
   for (const node of mesh.nodes) {
-    for (const { route, schema, secrecy } of node.shares) Object.assign(at(route), { schema, secrecy }).owners.push(node.name);
+    for (const { route, schema_id: id, secrecy } of node.shares) Object.assign(at(route), { schema: node.schemas[id], secrecy }).owners.push(node.name);
     for (const reading of node.readings) at(reading.route).readings.push(reading);
   }
   return [...routes.values()].sort((a, b) => (a.name < b.name ? -1 : 1));
