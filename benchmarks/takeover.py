@@ -61,8 +61,8 @@ def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
     frozen = threading.Event()
     thawed = threading.Event()
     stack.callback(thawed.set)
-    node.session.loop.call_soon_threadsafe(frozen.set)
-    node.session.loop.call_soon_threadsafe(thawed.wait)
+    node.session.scope.loop.call_soon_threadsafe(frozen.set)
+    node.session.scope.loop.call_soon_threadsafe(thawed.wait)
     frozen.wait()
     return time.monotonic() + max(term.lease.remaining_s for term in map(work.term, work.running) if term)
 
@@ -75,7 +75,7 @@ async def _leader(hub: Node) -> str:
 
 async def _first_write(hub: Node) -> float:
     """Try a write every 20 ms, and return when the first one was accepted. The voter removes it again."""
-    subject = hub.session.runtime.subjects.route("s", READINGS.addr)
+    subject = hub.session.connection.subjects.route("s", READINGS.addr)
     accepted = list[float]()
 
     async def write() -> None:
@@ -123,8 +123,8 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
         lease_end = _freeze(victim, works[victim], stack)
         writable = None
         if cluster:
-            _kill(servers[Reply(_leader(hub), hub.session.loop).result()])
-            writable = Reply(_first_write(hub), hub.session.loop)
+            _kill(servers[Reply(_leader(hub), hub.session.scope.loop).result()])
+            writable = Reply(_first_write(hub), hub.session.scope.loop)
         _round(hub, 3.0, 2.0)
         return (time.monotonic() - max(lease_end, writable.result() if writable else 0.0)) * 1000
 

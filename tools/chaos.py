@@ -255,11 +255,11 @@ async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]
         times[what].append(time.monotonic() - began_s)
 
     async def log_in() -> None:
-        credentials = driver.session.credentials
-        runtime = driver.session.runtime
+        credentials = driver.session.presence.credentials
+        parts = driver.session
         login = (path := mesh.folder / "driver" / "login.jwt").read_text()
         credentials.renew_login_soon()
-        await runtime.login_current.wait()
+        await parts.connection.login_current.wait()
         await until(lambda: path.read_text() != login, "the driver has a new login")
 
     for number in range(rounds):

@@ -31,6 +31,7 @@ from meshfold.security import (
     Sealer,
     voters_hash,
 )
+from node_parts import parts_of
 from open_broker import wide_open
 
 WAIT_S = 60.0
@@ -62,14 +63,14 @@ class Attacker:
         self.edge = edge
         self.cluster = mesh.context.cluster
         authority = AuthorityFolder.open(mesh.context.authority_dir)
-        now_ms = hub.session.runtime.clock.now_ms()
+        now_ms = parts_of(hub).me.clock.now_ms()
         self.keys, self.identity = local_identity(
             authority, mesh.state_dir / "nodes", "outsider", now_ms, ("node",)
         )
         self.seen: list[Message] = []
         self._ours: set[bytes] = set()
         self.transport = wide_open(mesh)
-        self.subjects = hub.session.runtime.subjects
+        self.subjects = parts_of(hub).connection.subjects
         # Keys of its own making: it may derive and seal as the real thing does, from another root.
         self.ring = Keyring(self.keys, self.identity)
         self._own_root()
@@ -78,9 +79,9 @@ class Attacker:
             self.ring,
             self.keys,
             self.cluster,
-            hub.session.runtime.directory.lookup,
-            hub.session.runtime.book,
-            hub.session.runtime.clock.physical,
+            parts_of(hub).trust.directory.lookup,
+            parts_of(hub).trust.book,
+            parts_of(hub).me.clock.physical,
         )
         self.did: Counter[str] = Counter()
         #: attempts that reach a node, which has to count each
@@ -133,7 +134,7 @@ class Attacker:
             count=1,
             meta=b"\x01\x01\x01\x00",
             payload=CANARY.encode(),
-            hlc=self.hub.session.runtime.clock.physical.now()[0] // 1_000_000 << 16,
+            hlc=parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16,
             policy_epoch=self.rng.randrange(4),
         ).whole()
 
@@ -164,7 +165,7 @@ class Attacker:
         """A frame of its own keys, in its own name or the owner's."""
         data = self._event()
         if self.rng.random() < 0.5:
-            data = data[:16] + self.edge.session.runtime.identity.tag + data[24:]
+            data = data[:16] + parts_of(self.edge).me.identity.tag + data[24:]
         return self.subjects.route("d", SECRET.addr), data
 
     def rewind(self) -> tuple[str, bytes]:
@@ -186,7 +187,7 @@ class Attacker:
         if known and self.rng.random() < 0.3:
             one = self.rng.choice(known)
             return one.subject, one.data
-        voter = self.hub.session.runtime.identity
+        voter = parts_of(self.hub).me.identity
         record = PolicyRecord(
             self.cluster,
             voters_hash([voter]),
@@ -201,7 +202,7 @@ class Attacker:
             signatures=(record.sign(self.keys),),
         )
         subject = self.subjects.node("p", voter.tag)
-        stamp = self.hub.session.runtime.clock.physical.now()[0] // 1_000_000 << 16
+        stamp = parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16
         return subject, self.sealer.seal_members(
             FrameKind.POLICY, signed.encode(), hlc=stamp, policy_epoch=0, subject=subject
         )
@@ -221,9 +222,9 @@ class Attacker:
         """A key packet of its own for the reader: it would read with keys the attacker knows."""
         from meshfold.security import KeyTree
 
-        hub = self.hub.session.runtime.identity
+        hub = parts_of(self.hub).me.identity
         packet = KeyTree.generate(self.cluster).packet(
-            self.keys, self.identity, hub, self.hub.session.runtime.book.grants_of(hub.tag), hlc=1
+            self.keys, self.identity, hub, parts_of(self.hub).trust.book.grants_of(hub.tag), hlc=1
         )
         if self.rng.random() < 0.5:
             packet = hub.tag + packet[8:]
@@ -231,12 +232,12 @@ class Attacker:
 
     def question(self) -> tuple[str, bytes]:
         """A question in another's name, a recorded one again, or one of its own that asks for everything."""
-        hub = self.hub.session.runtime.identity
+        hub = parts_of(self.hub).me.identity
         subject = self.subjects.node("q", hub.tag)
         known = [one for one in self.of_class("q") if one.subject == subject]
         if known and self.rng.random() < 0.5:
             return subject, self.rng.choice(known).data
-        stamp = self.hub.session.runtime.clock.physical.now()[0] // 1_000_000 << 16
+        stamp = parts_of(self.hub).me.clock.physical.now()[0] // 1_000_000 << 16
         box = self.sealer.seal_box(
             FrameKind.QUERY, hub, b'{"command":"keys"}', hlc=stamp, policy_epoch=0, subject="elsewhere"
         )
@@ -292,7 +293,7 @@ async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: Local
             assert all(
                 CANARY.encode() not in one.data
                 for one in attacker.frames()
-                if one.data[16:24] == edge.session.runtime.identity.tag
+                if one.data[16:24] == parts_of(edge).me.identity.tag
             ), f"seed {seed}"
             assert delivered(hub) == sent, f"seed {seed}"
             assert state_of(hub) == before, f"seed {seed}"
@@ -321,17 +322,17 @@ def delivered(hub: Node) -> int:
 
 def refused(*nodes: Node) -> int:
     """Everything these nodes refused."""
-    return sum(sum(node.session.runtime.refusals.rejected.values()) for node in nodes)
+    return sum(sum(parts_of(node).records.refusals.rejected.values()) for node in nodes)
 
 
 def state_of(node: Node) -> tuple[object, ...]:
     """What an attack would have to change."""
-    session = node.session
+    session = parts_of(node)
     return (
-        session.runtime.keyring.held(),
-        session.runtime.policy.record.rank,
-        session.runtime.book.fingerprint(),
-        session.runtime.opener.starts.fenced,
+        session.sealing.keyring.held(),
+        session.trust.policy.record.rank,
+        session.trust.book.fingerprint(),
+        session.sealing.opener.starts.fenced,
         sorted(member.name for member in node.members() if member.name != "outsider"),
     )
 

@@ -11,6 +11,7 @@ from meshfold.core import Schema, route
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.live import FRAMES, FramesQuery
 from meshfold.mesh.transport.client import HardenedClient
+from node_parts import parts_of
 from waiting import POLL_S, WAIT_S, until
 
 LEVEL = route("edge", "line", "level", schema=Schema.int())
@@ -30,7 +31,7 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
         hub.graph.observe(LEVEL, lambda event: seen["hub"].append(event.value))
         panel.graph.observe(LEVEL, lambda event: seen["panel"].append(event.value))
         bridges = [await node.read(LEVEL).ready(WAIT_S) for node in (hub, panel)]
-        await until(lambda: len(edge.session.runtime.directory.users("d", LEVEL.address)) == 2)
+        await until(lambda: len(parts_of(edge).trust.directory.users("d", LEVEL.address)) == 2)
         loop = asyncio.get_running_loop()
 
         async def publish(seconds: float) -> None:
@@ -66,7 +67,7 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
         assert seen == {"hub": wanted, "panel": wanted}
         assert [bridge.counters["dropped"] for bridge in bridges] == [{}, {}]
         assert shared.counters["repeated"] > 0
-        assert not any(node.session.runtime.refusals.rejected["replay"] for node in (hub, panel))
+        assert not any(parts_of(node).records.refusals.rejected["replay"] for node in (hub, panel))
 
 
 @pytest.mark.slow
@@ -104,10 +105,10 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
             await asyncio.sleep(0)
         await until(lambda: seen[-1:] == [299])
         assert (seen, bridge.counters["dropped"]) == (list(range(300)), {})
-        assert not panel.session.runtime.refusals.rejected["replay"]
+        assert not parts_of(panel).records.refusals.rejected["replay"]
         # Who did not read the route then does not get its past.
         asked = FramesQuery(edge.graph.incarnation, {f"d {LEVEL.address}": 0})
-        answer = await hub.session.requester.ask(edge.session.runtime.identity, FRAMES, asked, WAIT_S)
+        answer = await parts_of(hub).requester.ask(parts_of(edge).me.identity, FRAMES, asked, WAIT_S)
         assert answer.frames == {}
 
 
@@ -121,9 +122,9 @@ async def test_a_node_that_stops_while_it_connects_again_sends_its_last_events_a
             bridge = await hub.read(LEVEL).ready(WAIT_S)
             edge.graph.publish(LEVEL, 1)
             await until(lambda: bridge.counters["delivered"] == 1)
-            await until(lambda: edge.session.runtime.directory.users("d", LEVEL.address))
+            await until(lambda: parts_of(edge).trust.directory.users("d", LEVEL.address))
             # As after a network has healed: the connection has ended, and the node does not know yet.
             edge.transport._connection.client._abort()
             edge.graph.publish(LEVEL, 2)
-        await until(lambda: any(member.left for member in hub.session.runtime.directory.members()))
+        await until(lambda: any(member.left for member in parts_of(hub).trust.directory.members()))
         await until(lambda: bridge.counters["delivered"] == 2)

@@ -15,6 +15,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import Login
+from node_parts import parts_of
 from open_broker import wide_open
 from waiting import until
 
@@ -50,14 +51,14 @@ async def test_a_client_with_wide_permissions_reads_only_ciphertext_and_its_fram
             assert frames, "the tap saw no frame, so it proves nothing"
             assert all(CANARY.encode() not in message.data for message in seen)
             frame = frames[0]
-            before = dict(hub.session.runtime.refusals.rejected)
+            before = dict(parts_of(hub).records.refusals.rejected)
             await hostile.publish(frame.subject, frame.data)
             altered = bytearray(frame.data)
             altered[rng.randrange(len(altered))] ^= 1 << rng.randrange(8)
             await hostile.publish(frame.subject, bytes(altered))
             await hostile.publish(frame.subject.replace(SECRET.address, OTHER.address), frame.data)
             await until(
-                lambda: sum(hub.session.runtime.refusals.rejected.values()) >= sum(before.values()) + 3
+                lambda: sum(parts_of(hub).records.refusals.rejected.values()) >= sum(before.values()) + 3
             )
             edge.graph.publish(SECRET, "still flowing")
             await until(
@@ -75,7 +76,7 @@ async def plain_client(mesh: LocalMesh, name: str, errors: list[Exception]) -> A
     assert mesh.context is not None
     node = mesh.node(name)
     async with node:
-        login: Login = node.session.runtime.transport._login
+        login: Login = parts_of(node).connection.transport._login
     assert login.jwt is not None and login.sign is not None
     jwt = login.jwt
     sign = login.sign
@@ -100,7 +101,7 @@ async def test_a_plain_client_with_the_outsiders_credentials_cannot_subscribe_to
     errors: list[Exception] = []
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await start(hub, edge)
-        subject = edge.session.runtime.subjects.route_any_site("d", SECRET.addr)
+        subject = parts_of(edge).connection.subjects.route_any_site("d", SECRET.addr)
         client = await plain_client(mesh, name, errors)
         try:
             seen: list[bytes] = []

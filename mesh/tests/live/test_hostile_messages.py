@@ -15,6 +15,7 @@ from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
+from node_parts import parts_of
 from open_broker import wide_open
 
 WAIT_S = 30.0
@@ -31,7 +32,7 @@ class Victim:
         self.hostile = hostile
         self.rng = random.Random(seed)
         self.seed = seed
-        self.subject = hub.session.runtime.subjects.route("d", SECRET.addr).encode()
+        self.subject = parts_of(hub).connection.subjects.route("d", SECRET.addr).encode()
         self._said = 0
 
     def raw(self) -> Any:
@@ -58,17 +59,17 @@ class Victim:
         """Each is counted once for that reason, nothing else moves, and traffic flows."""
         given = list(evils)
         assert len(given) >= VARIANTS
-        before = dict(self.hub.session.runtime.refusals.rejected)
+        before = dict(parts_of(self.hub).records.refusals.rejected)
         delivered = self.hub.read(SECRET).counters["delivered"]
         for evil in given:
             await self.write(evil)
         await self.hostile.barrier()
         wanted = before.get(reason, 0) + len(given)
         async with asyncio.timeout(WAIT_S):
-            while self.hub.session.runtime.refusals.rejected[reason] < wanted:  # noqa: ASYNC110 - the reader's own count
+            while parts_of(self.hub).records.refusals.rejected[reason] < wanted:  # noqa: ASYNC110 - the reader's own count
                 await asyncio.sleep(0)
         await self.flows()
-        after = dict(self.hub.session.runtime.refusals.rejected)
+        after = dict(parts_of(self.hub).records.refusals.rejected)
         assert after.pop(reason) == wanted, f"seed {self.seed}"
         before.pop(reason, None)
         assert after == before, f"another counter moved, seed {self.seed}"
@@ -100,7 +101,7 @@ async def victim(mesh: LocalMesh) -> AsyncIterator[Victim]:
 @pytest.mark.covers("HW1")
 async def test_a_subject_that_is_no_text_is_counted(mesh: LocalMesh) -> None:
     async with victim(mesh) as here:
-        beats = here.hub.session.runtime.subjects.every("h").encode().removesuffix(b"*")
+        beats = parts_of(here.hub).connection.subjects.every("h").encode().removesuffix(b"*")
         # The site of a route is a wildcard of its readers, as a node is of those who hear heartbeats.
         head, _, tail = here.subject.partition(b".s-")
         sites = (head + b".s-%s." + tail.partition(b".")[2], beats + b"%s")

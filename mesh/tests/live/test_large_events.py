@@ -7,6 +7,7 @@ import random
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold.mesh.node.local import LocalMesh
+from node_parts import parts_of
 from sealed_routes import WAIT_S, delivered, lost
 from waiting import until
 
@@ -22,8 +23,8 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
         got: list[bytes] = []
         hub.graph.observe(IMAGE, lambda event: got.append(event.value))
         heard: list[Message] = []
-        subject = hub.session.runtime.subjects.route_any_site("d", IMAGE.addr)
-        await hub.session.runtime.transport.subscribe(subject, heard.append)
+        subject = parts_of(hub).connection.subjects.route_any_site("d", IMAGE.addr)
+        await parts_of(hub).connection.transport.subscribe(subject, heard.append)
         for value in values:
             edge.graph.publish(IMAGE, value)
         await until(lambda: len(got) == 3)
@@ -32,13 +33,13 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
         assert delivered(hub, IMAGE) == 3
         assert max(len(message.data) for message in heard) < 1024 * 1024
         # Sent again by whoever recorded them, the chunks bring nothing.
-        before = hub.session.runtime.refusals.rejected["replay"]
+        before = parts_of(hub).records.refusals.rejected["replay"]
         for message in heard:
-            await hub.session.runtime.transport.publish(message.subject, message.data)
+            await parts_of(hub).connection.transport.publish(message.subject, message.data)
             break
         flow = await operator.audit_flow()
         assert flow.unexplained == 0
-        assert hub.session.runtime.refusals.rejected["replay"] >= before
+        assert parts_of(hub).records.refusals.rejected["replay"] >= before
 
 
 async def test_one_beyond_all_chunks_is_counted_and_the_next_arrives(mesh: LocalMesh) -> None:

@@ -32,6 +32,7 @@ from meshfold.mesh.protocol.keys import KEY_SHRED, ShredKey
 from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, Purge, chunk_id
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
+from node_parts import parts_of
 from store_faults import state_of
 from storing import restart_server
 from waiting import WAIT_S, until
@@ -165,7 +166,7 @@ async def test_other_bytes_than_the_published_ones_are_refused(mesh: LocalMesh, 
         async def lie(sender: Identity, query: ChunkQuery) -> ChunkPart:
             return ChunkPart(index if query.number == INDEX else chunk_of(DATA[::-1], query.number), more)
 
-        edge.session.responder.serve(PAYLOAD, lie)
+        parts_of(edge).responder.serve(PAYLOAD, lie)
         with pytest.raises(PayloadDamaged, match="the index"):
             await hub.graph.payloads.aopen(event)
         index = edge.graph.payloads.chunks(SCANS, event.payload_reference or "")(INDEX)
@@ -204,9 +205,9 @@ async def test_a_rate_limit_below_the_size_of_a_chunk_only_slows_a_reader(mesh: 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA[:2000]))
         event = await arrived(edge, outsider, SCANS)
-        began = edge.session.loop.time()
+        began = parts_of(edge).scope.loop.time()
         assert (await outsider.graph.payloads.aopen(event)).data == DATA[:2000]
-        assert edge.session.loop.time() - began >= 1.0
+        assert parts_of(edge).scope.loop.time() - began >= 1.0
 
 
 async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
@@ -216,14 +217,14 @@ async def test_no_payload_is_sent_after_the_grace_period_of_its_route(
         await edge.share(SCANS, grace=120.0).ready(WAIT_S)
         event = edge.graph.payloads.publish_file(SCANS, file)
         query = ChunkQuery(SCANS.address, event.payload_reference or "", INDEX, 0)
-        owner = edge.session.runtime.identity
-        ask = hub.session.requester.ask
+        owner = parts_of(edge).me.identity
+        ask = parts_of(hub).requester.ask
         assert (await ask(owner, PAYLOAD, query, WAIT_S)).data
 
         def ten_minutes_without_voters(limit_ms: int | None = None) -> bool:
             return limit_ms is None or limit_ms > 600_000
 
-        monkeypatch.setattr(edge.session.policy_sync, "may_send", ten_minutes_without_voters)
+        monkeypatch.setattr(parts_of(edge).policy_sync, "may_send", ten_minutes_without_voters)
         with pytest.raises(NoQuorum, match="grace period"):
             await ask(owner, PAYLOAD, query, WAIT_S)
 
@@ -246,7 +247,9 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
             event = edge.graph.payloads.publish_file(SCANS, file)
             await shared.reached("durable", WAIT_S)
             last = chunk_id(event.producer, ChunkQuery(SCANS.address, event.payload_reference or "", 2, 0))
-            await edge.transport.publish(edge.session.runtime.subjects.chunk(last, SCANS.addr), b"foreign")
+            await edge.transport.publish(
+                parts_of(edge).connection.subjects.chunk(last, SCANS.addr), b"foreign"
+            )
             await edge.store_payload(event, WAIT_S)
         stored = b"".join(one.read_bytes() for one in mesh.state_dir.rglob("*.blk"))
         assert len(stored) > len(DATA) and DATA[:64] not in stored
@@ -257,7 +260,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
             async with mesh.node("reader") as reader:
                 event = await from_store(reader)
                 assert await asyncio.to_thread(read, reader, event, len(DATA) - 9, 9) == DATA[-9:]
-                assert meter.moved < CHUNK_BYTES and reader.session.runtime.refusals.rejected["short"]
+                assert meter.moved < CHUNK_BYTES and parts_of(reader).records.refusals.rejected["short"]
                 assert (await reader.graph.payloads.aopen(event)).value == DATA
             await until(lambda: not meter.open)
 
@@ -310,9 +313,9 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
-                await outsider.session.durable.payloads.fetch(event, query, WAIT_S)
+                await parts_of(outsider).durable.payloads.fetch(event, query, WAIT_S)
         await operator.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
-            await hub.session.durable.payloads.fetch(event, query, WAIT_S)
+            await parts_of(hub).durable.payloads.fetch(event, query, WAIT_S)
         await operator.query(DURABLE_PURGE, Purge(r.address), node="hub", timeout=WAIT_S)
         assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES

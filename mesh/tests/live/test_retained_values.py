@@ -19,6 +19,7 @@ from meshfold.mesh.protocol.flow_totals import refetched_text, totals_of
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.mesh.protocol.live import RETAINED, Beginning, RetainedAnswer, RetainedQuery
 from meshfold.security import Capability, Caveat, CaveatKind
+from node_parts import parts_of
 from waiting import until
 
 WAIT_S = 20.0
@@ -73,11 +74,11 @@ async def test_a_thousand_routes_are_ready_and_have_their_values_together(mesh: 
         await asyncio.gather(*(edge.share(r).ready(WAIT_S) for r in routes))
         for number, r in enumerate(routes):
             edge.graph.publish(r, number)
-        asked = panel.session.runtime.transport.counters().get("sent", 0)
+        asked = parts_of(panel).connection.transport.counters().get("sent", 0)
         await asyncio.gather(*(panel.read(r).ready(WAIT_S) for r in routes))
         assert [event and event.value for event in map(panel.graph.latest, routes)] == list(range(1000))
         # Questions and heartbeats: not one for each route.
-        assert panel.session.runtime.transport.counters()["sent"] - asked < 200
+        assert parts_of(panel).connection.transport.counters()["sent"] - asked < 200
 
 
 async def test_a_value_larger_than_a_message_arrives_whole(mesh: LocalMesh) -> None:
@@ -86,7 +87,7 @@ async def test_a_value_larger_than_a_message_arrives_whole(mesh: LocalMesh) -> N
         await edge.share(PICTURE).ready(WAIT_S)
         for key, picture in pictures.items():
             edge.graph.publish(PICTURE, picture, key=key)
-        await until(lambda: edge.session.bridges.outgoing[PICTURE.address].next_seq == 4)
+        await until(lambda: parts_of(edge).bridges.outgoing[PICTURE.address].next_seq == 4)
         seen = await reading(panel, PICTURE)
         assert {event.key: event.value for event in seen} == pictures
 
@@ -114,12 +115,12 @@ async def test_a_durable_route_sends_its_first_events_before_a_waiting_reader_as
     monkeypatch.setitem(vars(CONTACTS), "timeout_s", WAIT_S)
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         bridge: Any = panel.read(STATE)
-        await until(lambda: hub.session.runtime.directory.users("d", STATE.address))
+        await until(lambda: parts_of(hub).trust.directory.users("d", STATE.address))
         bridge.pause()
         async with mesh.node("edge") as edge:
             edge.share(STATE, contract="at_least_once")
             edge.graph.publish_many(STATE, range(17))
-            sender = edge.session.bridges.outgoing[STATE.address]
+            sender = parts_of(edge).bridges.outgoing[STATE.address]
             await until(lambda: sender.next_seq == 18)
             assert sender.counters["frames"]
 
@@ -216,7 +217,7 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(STATE).ready(WAIT_S)
         edge.graph.publish(STATE, 1, key="a")
-        true = edge.session.responder._served["retained"].handler
+        true = parts_of(edge).responder._served["retained"].handler
         silent = True
 
         async def answer(sender: Any, query: RetainedQuery) -> RetainedAnswer:
@@ -225,8 +226,8 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
             retained: RetainedAnswer = await true(sender, query)
             return retained
 
-        edge.session.responder.serve(RETAINED, answer)
-        await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 2)
+        parts_of(edge).responder.serve(RETAINED, answer)
+        await until(lambda: parts_of(edge).bridges.outgoing[STATE.address].next_seq == 2)
         seen = await reading(panel, STATE)
         assert not seen
         for count, key in enumerate("bc", 1):
@@ -247,7 +248,7 @@ async def test_a_value_that_is_fetched_after_a_loss_does_not_overtake_frames(mes
         await until(lambda: seen)
         bridge.pause()
         edge.graph.publish_many(STATE, [2, 3])
-        await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 4)
+        await until(lambda: parts_of(edge).bridges.outgoing[STATE.address].next_seq == 4)
         catch_up = bridge._catch_up
         producer = Producer(edge.graph.producer, edge.graph.incarnation)
         catch_up.lost(producer, 0)
@@ -261,21 +262,21 @@ async def test_what_was_lost_on_the_way_comes_back_if_it_is_the_newest_of_its_ke
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(STATE).ready(WAIT_S)
         seen = await reading(panel, STATE)
-        send = edge.session.runtime.transport.send
+        send = parts_of(edge).connection.transport.send
 
         def lose(subject: str, data: bytes, **options: Any) -> None:
             if ".d." not in subject:
                 send(subject, data, **options)
 
         with pytest.MonkeyPatch.context() as patched:
-            patched.setattr(edge.session.runtime.transport, "send", lose)
+            patched.setattr(parts_of(edge).connection.transport, "send", lose)
             for key in ("a", "a", "b"):
                 edge.graph.publish(STATE, 1, key=key)
-            await until(lambda: edge.session.bridges.outgoing[STATE.address].next_seq == 4)
+            await until(lambda: parts_of(edge).bridges.outgoing[STATE.address].next_seq == 4)
         edge.graph.publish(STATE, 2, key="b")
         await until(lambda: len(seen) == 2)
         assert sorted((event.key, event.seq) for event in seen) == [("a", 2), ("b", 4)]
-        row = panel.session.bridges.incoming[STATE.address].flow("panel")[0]
+        row = parts_of(panel).bridges.incoming[STATE.address].flow("panel")[0]
         assert (row.dropped, row.unexplained) == ({"link_loss": 3}, 0)
         assert refetched_text(row) == ", of which 1 came later"
         assert totals_of([row]).lost == 2

@@ -21,6 +21,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.records import Credit
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows, FlowRow
+from node_parts import parts_of
 from waiting import until
 
 WAIT_S = 30.0
@@ -39,12 +40,12 @@ async def joined(mesh: LocalMesh, r: Any = NUMBERS, **share: Any) -> AsyncIterat
 
 def out(node: Node, r: Any = NUMBERS) -> dict[str, Any]:
     """Counters of the bridge by which a route leaves."""
-    return node.session.bridges.outgoing[r.address].counters
+    return parts_of(node).bridges.outgoing[r.address].counters
 
 
 def coming(node: Node, r: Any = NUMBERS) -> dict[str, Any]:
     """Counters of the bridge by which a route arrives."""
-    return node.session.bridges.incoming[r.address].counters
+    return parts_of(node).bridges.incoming[r.address].counters
 
 
 async def told(edge: Node, r: Any = NUMBERS) -> None:
@@ -64,7 +65,7 @@ def taken(stream: Stream[Any], count: int) -> list[Any]:
 
 async def accounts(hub: Node, r: Any = NUMBERS) -> FlowRow:
     """The row of the accounting equation at the hub, once both ends have exchanged counters."""
-    heard = hub.session.runtime.directory
+    heard = parts_of(hub).trust.directory
     before = {tag: last.counter for tag in heard.tags() if (last := heard.last(tag)) is not None}
 
     def fresh(tag: bytes, counter: int) -> bool:
@@ -88,7 +89,7 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
         most = 0
         async with asyncio.timeout(WAIT_S):
             while len(found) < 5000:
-                most = max(most, hub.session.bridges.incoming[NUMBERS.address].inlet.held)
+                most = max(most, parts_of(hub).bridges.incoming[NUMBERS.address].inlet.held)
                 found += taken(stream, 5)
                 await asyncio.sleep(0)
         assert found == list(range(5000))
@@ -96,7 +97,7 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
         assert most <= 16
         assert out(edge)["dropped"] == {}
         row = await accounts(hub)
-        assert hub.session.runtime.refusals.rejected["limit"] == 0
+        assert parts_of(hub).records.refusals.rejected["limit"] == 0
     assert (row.offered, row.delivered, row.pending) == (5000, 5000, 0)
     assert (row.dropped, row.unexplained) == ({}, 0)
 
@@ -117,7 +118,7 @@ async def test_the_snapshot_shows_who_holds_a_route_up_and_how_much_it_still_tak
         assert (reader.name, reader.available, reader.granted, reader.spent) == ("hub", 0, 16, 16)
         await until(lambda: edge.graph.flow.credit()[-1].waits > 0)
         # What a reader holds up is no failure of this node.
-        assert edge.session.bridges.outgoing[NUMBERS.address].stalled_s() == 0.0
+        assert parts_of(edge).bridges.outgoing[NUMBERS.address].stalled_s() == 0.0
         row = await accounts(hub)
         assert (row.offered, row.delivered, row.pending, row.unexplained) == (100, 16, 84, 0)
 
@@ -135,7 +136,7 @@ async def test_a_reader_that_vanishes_holds_the_others_up_no_longer_than_it_coun
         edge.graph.publish_many(NUMBERS, list(range(1000)))
         await until(lambda: out(edge)["delivered"] == 8)
         # It is cut off from the server without a word, holding its credit.
-        await slow.session.runtime.transport.close()
+        await parts_of(slow).connection.transport.close()
         found: list[int] = []
         async with asyncio.timeout(WAIT_S):
             while len(found) < 1000:
@@ -200,7 +201,7 @@ async def test_words_of_credit_that_are_lost_are_said_again(
     chance = random.Random(7)
     lost = 0
     async with joined(mesh) as (hub, edge):
-        publish = hub.session.runtime.transport.publish
+        publish = parts_of(hub).connection.transport.publish
 
         async def lossy(subject: str, data: bytes, **more: Any) -> None:
             nonlocal lost
@@ -209,7 +210,7 @@ async def test_words_of_credit_that_are_lost_are_said_again(
                 return
             await publish(subject, data, **more)
 
-        monkeypatch.setattr(hub.session.runtime.transport, "publish", lossy)
+        monkeypatch.setattr(parts_of(hub).connection.transport, "publish", lossy)
         stream = hub.graph.stream(NUMBERS, capacity=32, overflow="block")
         await told(edge)
         edge.graph.publish_many(NUMBERS, list(range(300)))
@@ -223,10 +224,10 @@ async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with joined(mesh) as (hub, edge):
-        receiver = edge.session.bridges.outgoing[NUMBERS.address]._credit
+        receiver = parts_of(edge).bridges.outgoing[NUMBERS.address]._credit
         assert receiver is not None
-        send = hub.session.bridges.incoming[NUMBERS.address]._send_credit
-        me = edge.session.runtime.identity.tag
+        send = parts_of(hub).bridges.incoming[NUMBERS.address]._send_credit
+        me = parts_of(edge).me.identity.tag
         life = edge.graph.incarnation
         # Of another life of the producer: nothing changes, nothing is refused.
         await send(Credit(me, bytes(8), 0, 0))
@@ -234,7 +235,7 @@ async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
         await until(lambda: out(edge)["credit"]["readers"] == {"hub": 7})
         monkeypatch.setattr(receiver, "_may_read", lambda tag: False)
         await send(Credit(me, life, 0, 0))
-        await until(lambda: edge.session.runtime.refusals.rejected["grant"] == 1)
+        await until(lambda: parts_of(edge).records.refusals.rejected["grant"] == 1)
         assert out(edge)["credit"]["readers"] == {"hub": 7}
 
 
@@ -321,7 +322,7 @@ async def test_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
         await until(lambda: edge.graph.flow.snapshot(FRAMES).largest_queue_depth > 10)
         consumer = box.consumer()
         found: list[bytes] = []
-        inlet = hub.session.bridges.incoming[FRAMES.address].inlet
+        inlet = parts_of(hub).bridges.incoming[FRAMES.address].inlet
         async with asyncio.timeout(WAIT_S):
             while len(found) < len(sent):
                 # One frame may go beyond the window: it waits in the inlet.
@@ -358,16 +359,18 @@ async def test_what_waits_at_close_still_goes_out(mesh: LocalMesh) -> None:
 async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -> None:
     async with joined(mesh) as (hub, edge):
         await edge.share(FRAMES).ready(WAIT_S)
-        runtime = edge.session.runtime
+        parts = parts_of(edge)
         seen = list[Message]()
-        meant, other = (edge.session.bridges.outgoing[r.address]._credit for r in (NUMBERS, FRAMES))
+        meant, other = (parts_of(edge).bridges.outgoing[r.address]._credit for r in (NUMBERS, FRAMES))
         assert meant is not None and other is not None
         await meant.close()
-        await runtime.transport.subscribe(runtime.subjects.route_any_site("c", NUMBERS.addr), seen.append)
-        send = hub.session.bridges.incoming[NUMBERS.address]._send_credit
-        await send(Credit(runtime.identity.tag, edge.graph.incarnation, 0, 7))
+        await parts.connection.transport.subscribe(
+            parts.connection.subjects.route_any_site("c", NUMBERS.addr), seen.append
+        )
+        send = parts_of(hub).bridges.incoming[NUMBERS.address]._send_credit
+        await send(Credit(parts.me.identity.tag, edge.graph.incarnation, 0, 7))
         await until(lambda: seen)
         other._on_message(seen[0])
         meant._on_message(seen[0])
         assert (other.credit.received, meant.credit.received) == (0, 1)
-        assert runtime.refusals.rejected["route"] == 1
+        assert parts.records.refusals.rejected["route"] == 1

@@ -23,6 +23,7 @@ from meshfold.mesh.protocol.node_queries import AUDIT, EXPLAIN, AskAudit, AskExp
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.ops.cli import app as cli
 from meshfold.security import Grant, StartRecord, read_audit
+from node_parts import parts_of
 from raw_calls import raw_call
 from sealed_routes import signed
 from waiting import until
@@ -40,8 +41,8 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
             with pytest.raises(GrantDenied):
                 outsider.read(FLOW)
             with pytest.raises(GrantDenied):
-                await outsider.session.requester.ask(
-                    outsider.session.runtime.voters[0], AUDIT, AskAudit(), WAIT_S
+                await parts_of(outsider).requester.ask(
+                    parts_of(outsider).trust.voters[0], AUDIT, AskAudit(), WAIT_S
                 )
         found = await operator.query(AUDIT, AskAudit(count=500), node="hub")
         report = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub))
@@ -85,15 +86,15 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
 async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(FLOW).ready(WAIT_S)
-        runtime = edge.session.runtime
-        stranger = hub.session.runtime.identity
+        parts = parts_of(edge)
+        stranger = parts_of(hub).me.identity
         unknown = Address.parse("write.logical.nobody.line.flow.request")
         with (
-            mock.patch.object(runtime.book, "_grants", {}),
-            mock.patch.object(runtime.book, "_decisions", {}),
+            mock.patch.object(parts.trust.book, "_grants", {}),
+            mock.patch.object(parts.trust.book, "_decisions", {}),
         ):
-            assert not list(runtime.claims._granted(stranger, [RouteUse("w", unknown.text)]))
-            assert not GrantedSight(runtime, stranger).sees(Action.META_READ, unknown)
+            assert not list(parts.trust.claims._granted(stranger, [RouteUse("w", unknown.text)]))
+            assert not GrantedSight(parts.me, parts.trust, stranger).sees(Action.META_READ, unknown)
         found = await edge.query(AUDIT, AskAudit(count=500), node="edge")
     entries = read_audit([line.encode() for line in found.lines], bytes.fromhex(found.node_pub)).entries
     assert [entry for entry in entries if entry["route"] == unknown.short] == []
@@ -104,7 +105,7 @@ async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> 
         raise NoQuorum("no majority")
 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        hub.session.responder.serve(raw_call("busy"), busy)
+        parts_of(hub).responder.serve(raw_call("busy"), busy)
         for name, error in (("busy", NoQuorum), ("unknown", ConfigError)):
             with pytest.raises(error):
                 await edge.query(raw_call(name), {}, node="hub")
@@ -120,8 +121,8 @@ async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) 
     path = mesh.state_dir / "nodes" / "hub" / "audit.log"
     path.write_bytes(path.read_bytes().replace(b'"start"', b'"stare"', 1))
     async with mesh.node("hub") as hub:
-        assert hub.session.runtime.audit.broken
-        await hub.session.runtime.audit.flush()
+        assert parts_of(hub).records.audit.broken
+        await parts_of(hub).records.audit.flush()
         entries = [json.loads(line) for line in path.read_bytes().splitlines() if b'"head"' not in line]
         assert any("does not hold" in entry["because"] for entry in entries)
 
@@ -179,8 +180,8 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
             await until(lambda: reader.graph.latest(FLOW) is not None)
             # Revoking the link above takes everything below with it.
             await operator.query(GRANT_REVOKE, RevokeGrant(parent.hash.hex()), node="hub")
-            assert not hub.session.runtime.book.decide(made.tag, Action.META_READ, FLOW.addr).allowed
-            await until(lambda: not reader.session.runtime.grants)
+            assert not parts_of(hub).trust.book.decide(made.tag, Action.META_READ, FLOW.addr).allowed
+            await until(lambda: not parts_of(reader).me.grants)
         explained = await operator.query(
             EXPLAIN, AskExplain(route=FLOW.address, action="META_READ", who="outsider"), node="hub"
         )
@@ -201,25 +202,25 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
             await hub.read(FLOW).ready(WAIT_S)
             edge.graph.publish(FLOW, 1)
             await until(lambda: hub.graph.latest(FLOW) is not None)
-            starts = hub.session.runtime.opener.starts
-            await until(lambda: starts.newest(edge.session.runtime.identity.tag) is not None)
+            starts = parts_of(hub).sealing.opener.starts
+            await until(lambda: starts.newest(parts_of(edge).me.identity.tag) is not None)
             # The copy starts elsewhere: its record names the same life before it as the real one does.
             last = StartRecord.parse(
-                (copied / "start").read_bytes(), cluster=edge.session.runtime.context.cluster
+                (copied / "start").read_bytes(), cluster=parts_of(edge).me.context.cluster
             )
-            keys = edge.session.runtime.keys
+            keys = parts_of(edge).me.keys
             clone = StartRecord.issue(
                 keys,
-                edge.session.runtime.context.cluster,
+                parts_of(edge).me.context.cluster,
                 b"theclone",
                 last.incarnation,
-                edge.session.runtime.clock.stamp(),
+                parts_of(edge).me.clock.stamp(),
             )
-            starts.note(clone, hub.session.runtime.clock.mono_ms())
+            starts.note(clone, parts_of(hub).me.clock.mono_ms())
             status = await operator.query(REPORT, AskReport(), node="hub")
             assert any("two copies of edge" in problem.text for problem in status.problems)
             edge.graph.publish(FLOW, 2)
-            await until(lambda: hub.session.runtime.opener.counters().get("incarnation", 0) > 0)
+            await until(lambda: parts_of(hub).sealing.opener.counters().get("incarnation", 0) > 0)
             latest = hub.graph.latest(FLOW)
             assert latest is not None and latest.value == 1
             done = await command(mesh, "node", "decide", "edge", edge.incarnation)
@@ -251,8 +252,8 @@ async def test_a_plain_restart_is_never_fenced(mesh: LocalMesh) -> None:
             node.graph.publish(FLOW, number)
             await until(lambda n=number: (e := hub.graph.latest(FLOW)) is not None and e.value == n)
             await killed(node)
-        assert hub.session.runtime.opener.starts.fenced == {}
-        assert hub.session.runtime.opener.counters().get("incarnation", 0) == 0
+        assert parts_of(hub).sealing.opener.starts.fenced == {}
+        assert parts_of(hub).sealing.opener.counters().get("incarnation", 0) == 0
 
 
 async def test_where_a_reader_heard_several_lives_each_line_of_the_accounting_says_whose_it_is(

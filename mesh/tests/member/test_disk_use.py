@@ -23,6 +23,7 @@ from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.security import NodeKeys
+from node_parts import parts_of
 from sealed_routes import VAULT, signed
 from voting import NAMES, WAIT_S, Voters
 from waiting import until
@@ -53,7 +54,7 @@ async def shredded_and_revoked(mesh: LocalMesh, hub: Node, edge: Node) -> None:
 
 async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> None:
     """The same, by an operator that is here."""
-    ask = operator.session.voter_client.ask
+    ask = parts_of(operator).voter_client.ask
     await edge.share(VAULT).ready(WAIT_S)
     await hub.read(VAULT).ready(WAIT_S)
     await ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
@@ -63,7 +64,7 @@ async def changed(mesh: LocalMesh, operator: Node, hub: Node, edge: Node) -> Non
     await ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
     await ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), WAIT_S)
     await ask(MEMBER_RETIRE, WhichMember("outsider"), WAIT_S)
-    await until(lambda: edge.session.runtime.policy_epoch == hub.session.runtime.policy_epoch)
+    await until(lambda: parts_of(edge).trust.policy_epoch == parts_of(hub).trust.policy_epoch)
 
 
 async def test_no_node_waits_for_its_disk_in_the_event_loop(
@@ -94,7 +95,7 @@ async def test_a_node_that_ended_between_its_new_wrapping_key_and_the_word_of_it
             pass
         await asyncio.to_thread(NodeKeys.load(mesh.state_dir / "nodes" / "edge").rotate_wrap)
         async with mesh.node("edge") as edge:
-            assert edge.session.runtime.wrap_record
+            assert parts_of(edge).me.wrap_record
 
 
 async def test_no_voter_waits_for_its_disk_in_the_event_loop(three: LocalMesh, synced: list[str]) -> None:
@@ -117,20 +118,20 @@ async def test_no_voter_waits_for_its_disk_in_the_event_loop(three: LocalMesh, s
 async def test_an_idle_node_writes_nothing(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     written = list[str]()
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        tags = {node.session.runtime.identity.tag: node.session for node in (hub, edge)}
-        await until(lambda: bool(edge.session.clock_check.offsets))
+        tags = {parts_of(node).me.identity.tag: parts_of(node) for node in (hub, edge)}
+        await until(lambda: bool(parts_of(edge).presence.clock_check.offsets))
         for session in tags.values():
-            await session.runtime.audit.flush()
+            await session.records.audit.flush()
         monkeypatch.setattr(os, "fsync", lambda file: written.append(traceback.format_stack(limit=5)[0]))
-        last = hub.session.runtime.directory.last(edge.session.runtime.identity.tag)
+        last = parts_of(hub).trust.directory.last(parts_of(edge).me.identity.tag)
         assert last is not None
 
         def later() -> bool:
-            now = hub.session.runtime.directory.last(edge.session.runtime.identity.tag)
+            now = parts_of(hub).trust.directory.last(parts_of(edge).me.identity.tag)
             return now is not None and now.counter > last.counter + 4
 
         await until(later)
-        await edge.session.runtime.audit.flush()
+        await parts_of(edge).records.audit.flush()
         assert written == []
 
 
@@ -145,7 +146,7 @@ async def test_a_node_does_not_start_in_the_folder_of_another(mesh: LocalMesh) -
         with pytest.raises(ConfigError, match="state of another node"):
             async with mesh.node("edge"):
                 pass
-        assert hub.session.runtime.opener.starts.fenced == {}
+        assert parts_of(hub).sealing.opener.starts.fenced == {}
 
 
 def test_of_one_file_the_newest_content_is_written_and_a_failure_is_told(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from meshfold.mesh.protocol.credentials import KEYS_OF, KeysOf
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.voters import VOTER_GRACE, SetGrace
 from meshfold.mesh.transport.login import jwt_expiry_s
+from node_parts import parts_of
 from separate_folders import founded
 from waiting import WAIT_S, until
 
@@ -44,7 +45,7 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
         await machines.start("edge", "panel")
         await flows()
         await until(
-            lambda: "grace period ends" in "".join(machines.nodes["edge"].session.runtime.problems.lines())
+            lambda: "grace period ends" in "".join(parts_of(machines.nodes["edge"]).records.problems.lines())
         )
         async with Node("panel", machines.context("panel"), quiet=True) as command:
             answers = (await command.query_all(REPORT, AskReport())).answers
@@ -88,7 +89,7 @@ async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go
             await bridge.ready(WAIT_S)
         await hub.__aexit__(None, None, None)
         await edge.transport.barrier()
-        edge.session.runtime.policy._heard_ms = edge.session.runtime.clock.mono_ms() - 301_000
+        parts_of(edge).trust.policy._heard_ms = parts_of(edge).me.clock.mono_ms() - 301_000
         edge.graph.publish(SECRET, 1)
         edge.graph.publish(COUNT, 1)
         await until(lambda: count.counters["delivered"] == 1)
@@ -101,12 +102,12 @@ async def test_login_and_grant_outlast_the_longest_period(tmp_path: Path) -> Non
     async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
         await machines.join("edge")
         end_s = time.time() + 30 * 86_400 + 3600
-        edge = machines.nodes["edge"].session.runtime
+        edge = parts_of(machines.nodes["edge"])
         with pytest.raises(ConfigError):
-            await operator.session.voter_client.ask(VOTER_GRACE, SetGrace(31 * 86_400), WAIT_S)
-        await operator.session.voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
+            await parts_of(operator).voter_client.ask(VOTER_GRACE, SetGrace(31 * 86_400), WAIT_S)
+        await parts_of(operator).voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
         await until(lambda: (jwt_expiry_s((tmp_path / "edge" / "login.jwt").read_text()) or 0) > end_s)
-        assert max(grant.not_after_ms for grant in edge.grants.values()) > end_s * 1000
+        assert max(grant.not_after_ms for grant in edge.me.grants.values()) > end_s * 1000
 
 
 @pytest.mark.slow
@@ -117,28 +118,29 @@ async def test_a_node_that_alone_lost_the_voters_gets_new_keys_but_no_more_time_
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(COUNT).ready(WAIT_S)
         bridge = await panel.read(COUNT).ready(WAIT_S)
-        await until(lambda: edge.session.contacts.tags() and panel.session.contacts.tags())
-        session = (edge if name == "edge" else panel).session
-        runtime = session.runtime
-        control = hub.session.voter.control
-        for subscription in session.policy_sync.subscriptions:
+        await until(
+            lambda: parts_of(edge).presence.contacts.tags() and parts_of(panel).presence.contacts.tags()
+        )
+        parts = parts_of(edge if name == "edge" else panel)
+        control = parts_of(hub).voter.control
+        for subscription in parts.policy_sync.subscriptions:
             await subscription.close()
-        monkeypatch.setattr(session.voter_client, "_ask_one", lambda *_: asyncio.Event().wait())
-        heard_ms = runtime.policy._heard_ms = runtime.clock.mono_ms() - 600_000
+        monkeypatch.setattr(parts.voter_client, "_ask_one", lambda *_: asyncio.Event().wait())
+        heard_ms = parts.trust.policy._heard_ms = parts.me.clock.mono_ms() - 600_000
 
         assert control is not None
         record = await control.policy_store.revoke([bytes(32)], None)
         await until(
-            lambda: edge.session.runtime.policy.record == panel.session.runtime.policy.record == record
+            lambda: parts_of(edge).trust.policy.record == parts_of(panel).trust.policy.record == record
         )
         edge.graph.publish(COUNT, 1)
         await until(lambda: bridge.counters["delivered"] == 1)
-        assert runtime.policy._heard_ms == heard_ms
+        assert parts.trust.policy._heard_ms == heard_ms
 
         # A revoked node gets nothing this way.
-        await control.policy_store.revoke(runtime.grants, None)
+        await control.policy_store.revoke(parts.me.grants, None)
         with pytest.raises(GrantDenied):
-            await hub.session.responder.answer_self(KEYS_OF, KeysOf(runtime.identity.raw, wrap=b""))
+            await parts_of(hub).responder.answer_self(KEYS_OF, KeysOf(parts.me.identity.raw, wrap=b""))
 
 
 @pytest.mark.slow
@@ -147,13 +149,11 @@ async def test_credentials_that_met_a_full_disk_are_saved_later(
 ) -> None:
     async with founded(tmp_path, "hub") as machines, machines.operator() as operator:
         await machines.join("edge")
-        edge = machines.nodes["edge"].session
+        edge = parts_of(machines.nodes["edge"])
         with monkeypatch.context() as full:
-            full.setattr(
-                type(edge.runtime.store), "save", Mock(side_effect=OSError("No space left on device"))
-            )
-            await operator.session.voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
-            await until(lambda: "cannot be saved" in str(edge.runtime.problems.lines()))
-        edge.credentials.refresh_soon()
-        await until(lambda: "cannot be saved" not in str(edge.runtime.problems.lines()))
-        assert len(list((tmp_path / "edge").glob("*.grant"))) == len(edge.runtime.grants) > 1
+            full.setattr(type(edge.me.store), "save", Mock(side_effect=OSError("No space left on device")))
+            await parts_of(operator).voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
+            await until(lambda: "cannot be saved" in str(edge.records.problems.lines()))
+        edge.presence.credentials.refresh_soon()
+        await until(lambda: "cannot be saved" not in str(edge.records.problems.lines()))
+        assert len(list((tmp_path / "edge").glob("*.grant"))) == len(edge.me.grants) > 1

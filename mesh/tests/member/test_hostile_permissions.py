@@ -20,6 +20,7 @@ from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.transport.broker.jwt import mint_user
+from node_parts import parts_of
 from sealed_routes import signed
 from waiting import until
 
@@ -43,17 +44,17 @@ async def holding(mesh: LocalMesh, action: Action) -> AsyncIterator[tuple[Node, 
 async def refuses_to_hear(node: Node, subject: str) -> None:
     """The server says no to a subscription."""
     with pytest.raises(GrantDenied):
-        await node.session.runtime.transport.subscribe(subject, lambda message: None)
+        await parts_of(node).connection.transport.subscribe(subject, lambda message: None)
 
 
 @pytest.mark.covers("HG19")
 async def test_a_metadata_reader_gets_neither_payload_nor_its_key(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ) as (_, _, holder):
-        subjects = holder.session.runtime.subjects
+        subjects = parts_of(holder).connection.subjects
         await refuses_to_hear(holder, subjects.route_any_site("d", SECRET.addr))
         await refuses_to_hear(holder, subjects.every("d"))
         with pytest.raises(KeyMissing):
-            holder.session.runtime.keyring.key_for("d", SECRET.addr, holder.session.runtime.clock.now_ms())
+            parts_of(holder).sealing.keyring.key_for("d", SECRET.addr, parts_of(holder).me.clock.now_ms())
         bridge: Any = holder.read(SECRET)
         await bridge.ready(WAIT_S)
         assert bridge.form == "m"
@@ -64,22 +65,24 @@ async def test_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.WRITE_REQUEST) as (hub, edge, holder):
         await hub.read(SECRET).ready(WAIT_S)
         heard: list[Message] = []
-        subjects = holder.session.runtime.subjects
-        await hub.session.runtime.transport.subscribe(subjects.route_any_site("d", SECRET.addr), heard.append)
+        subjects = parts_of(holder).connection.subjects
+        await parts_of(hub).connection.transport.subscribe(
+            subjects.route_any_site("d", SECRET.addr), heard.append
+        )
         for site in ("s-local", "s-elsewhere"):
             subject = f"{subjects.root}.d.{site}.{SECRET.address}"
-            await holder.session.runtime.transport.publish(subject, b"forged")
-        await holder.session.runtime.transport.barrier()
+            await parts_of(holder).connection.transport.publish(subject, b"forged")
+        await parts_of(holder).connection.transport.barrier()
         edge.graph.publish(SECRET, "honest")
         await until(lambda: hub.graph.latest(SECRET) is not None and len(heard) > 0)
         assert all(message.data != b"forged" for message in heard)
-        assert any(row.action == "broker" for row in holder.session.runtime.refusals.recent)
+        assert any(row.action == "broker" for row in parts_of(holder).records.refusals.recent)
 
 
 @pytest.mark.covers("HG22")
 async def test_no_stream_or_consumer_can_be_made_or_read_around(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ) as (_, _, holder):
-        before = len(holder.session.runtime.refusals.recent)
+        before = len(parts_of(holder).records.refusals.recent)
         wanted = (
             "$JS.API.STREAM.CREATE.MF",
             "$JS.API.CONSUMER.CREATE.MF.stolen",
@@ -89,9 +92,9 @@ async def test_no_stream_or_consumer_can_be_made_or_read_around(mesh: LocalMesh)
             "$KV.mf.key",
         )
         for subject in wanted:
-            await holder.session.runtime.transport.publish(subject, b"{}")
-        await holder.session.runtime.transport.barrier()
-        await until(lambda: len(holder.session.runtime.refusals.recent) >= before + len(wanted))
+            await parts_of(holder).connection.transport.publish(subject, b"{}")
+        await parts_of(holder).connection.transport.barrier()
+        await until(lambda: len(parts_of(holder).records.refusals.recent) >= before + len(wanted))
 
 
 @pytest.mark.covers("HG24")
@@ -103,11 +106,11 @@ async def test_nobody_hears_the_inboxes_of_others(mesh: LocalMesh) -> None:
             ">",
             f"_MF.{hub.id}.>",
             "mf.>",
-            holder.session.runtime.subjects.every("q"),
+            parts_of(holder).connection.subjects.every("q"),
         ):
             await refuses_to_hear(holder, subject)
         await refuses_to_hear(
-            holder, holder.session.runtime.subjects.node("k", hub.session.runtime.identity.tag)
+            holder, parts_of(holder).connection.subjects.node("k", parts_of(hub).me.identity.tag)
         )
 
 
@@ -139,18 +142,18 @@ async def test_a_login_of_another_key_or_past_its_end_is_refused(mesh: LocalMesh
 async def test_a_revoked_login_shrinks_at_once(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ | Action.PAYLOAD_OPEN) as (hub, _, holder):
         await holder.read(SECRET).ready(WAIT_S)
-        (grant,) = holder.session.runtime.grants.values()
+        (grant,) = parts_of(holder).me.grants.values()
         async with mesh.node("operator") as operator:
             await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-        await until(lambda: not holder.session.runtime.grants)
-        subject = holder.session.runtime.subjects.route_any_site("d", SECRET.addr)
+        await until(lambda: not parts_of(holder).me.grants)
+        subject = parts_of(holder).connection.subjects.route_any_site("d", SECRET.addr)
         with pytest.raises(GrantDenied):
             async with asyncio.timeout(WAIT_S):
                 while True:  # until the login that allows less has taken over
                     await (
-                        await holder.session.runtime.transport.subscribe(subject, lambda message: None)
+                        await parts_of(holder).connection.transport.subscribe(subject, lambda message: None)
                     ).close()
-        assert hub.session.runtime.book.policy.epoch >= 1
+        assert parts_of(hub).trust.book.policy.epoch >= 1
 
 
 async def test_a_member_that_was_asked_once_cannot_answer_the_requests_to_others(mesh: LocalMesh) -> None:
@@ -164,7 +167,7 @@ async def test_a_member_that_was_asked_once_cannot_answer_the_requests_to_others
         requests: list[asyncio.Task[Message]] = []
         seen: list[str] = []
         for node in (liar, hub):
-            subject = node.session.runtime.subjects.node("q", bytes.fromhex(node.id))
+            subject = parts_of(node).connection.subjects.node("q", bytes.fromhex(node.id))
             await node.transport.subscribe(subject, note)
             requests.append(
                 asyncio.create_task(edge.transport.request(subject, b"question", timeout_s=WAIT_S))

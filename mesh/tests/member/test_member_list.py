@@ -12,6 +12,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.member_subscriber import MemberSubscriber
 from meshfold.mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from node_parts import parts_of
 from waiting import until
 
 WAIT_S = 30.0
@@ -38,7 +39,7 @@ def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
 
 async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
-        runtime = panel.session.runtime
+        parts = parts_of(panel)
         records = list[bytes]()
         queries = list[ListPosition]()
 
@@ -49,24 +50,24 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
             return answer
 
         def states() -> list[str]:
-            changes = (Changes.verified(one, runtime.voters_by_tag) for one in records)
+            changes = (Changes.verified(one, parts.trust.voters_by_tag) for one in records)
             return [entry.state for one in changes for entry in one.entries.values()]
 
-        scope = panel.session.scope.child("subscriber")
-        subscriber = MemberSubscriber(runtime, scope, ask)
+        scope = parts_of(panel).scope.child("subscriber")
+        subscriber = MemberSubscriber(parts.trust.known_voters, parts.trust.directory, scope, ask)
         assert {one.name for one in (await subscriber.everyone()).living} == {"hub", "panel"}
         subscriber.subscribe()
         async with mesh.node("edge"):
             await until(lambda: states().count("alive") >= 3)
-        await until(lambda: "gone" in states() and runtime.directory.alive(hub.session.runtime.identity.tag))
+        await until(lambda: "gone" in states() and parts.trust.directory.alive(parts_of(hub).me.identity.tag))
         assert "edge" not in {one.name for one in (await subscriber.everyone()).living}
         assert all(query.wait and query.version for query in queries[1:])
         await scope.close()
 
-        by_member = Changes("", 0, 0, {}, False).sign(runtime.keys, runtime.context.cluster)
+        by_member = Changes("", 0, 0, {}, False).sign(parts.me.keys, parts.me.context.cluster)
         for forged in (by_member, records[0].replace(b"alive", b"gone"), records[0][:20], b""):
             with pytest.raises(FrameRejected):
-                Changes.verified(forged, runtime.voters_by_tag)
+                Changes.verified(forged, parts.trust.voters_by_tag)
 
 
 @pytest.mark.slow
@@ -83,12 +84,12 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
     monkeypatch.setattr("meshfold.mesh.voter.member_publisher.MemberPublisher.changed", changed)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("panel") as panel:
-            identity = panel.session.runtime.identity
+            identity = parts_of(panel).me.identity
         query = ListPosition("", 0, wait=True)
-        answer = asyncio.ensure_future(hub.session.responder._find(ALIVE.name).handler(identity, query))
+        answer = asyncio.ensure_future(parts_of(hub).responder._find(ALIVE.name).handler(identity, query))
         await until(waits.is_set)
-        await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("panel"), WAIT_S)
-        await until(lambda: hub.session.runtime.is_retired(identity))
+        await parts_of(operator).voter_client.ask(MEMBER_RETIRE, WhichMember("panel"), WAIT_S)
+        await until(lambda: parts_of(hub).trust.is_retired(identity))
         changes.set()
         with pytest.raises((GrantDenied, GrantRevoked)):
             await answer

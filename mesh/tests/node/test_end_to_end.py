@@ -19,6 +19,7 @@ from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability, Grant
+from node_parts import parts_of
 from waiting import until
 
 WAIT_S = 20.0
@@ -87,10 +88,11 @@ async def test_an_outsider_is_refused_with_the_grant_it_lacks(mesh: LocalMesh) -
         assert TEMPERATURE.text in str(caught.value)
         with pytest.raises(GrantDenied):
             await outsider.transport.subscribe(
-                outsider.session.runtime.subjects.route_any_site("d", TEMPERATURE.addr), lambda message: None
+                parts_of(outsider).connection.subjects.route_any_site("d", TEMPERATURE.addr),
+                lambda message: None,
             )
         with pytest.raises(GrantDenied, match="no valid grant"):
-            await outsider.session.credentials._ask_keys(WAIT_S)
+            await parts_of(outsider).presence.credentials._ask_keys(WAIT_S)
 
 
 async def test_why_names_the_source_events_on_the_other_node(mesh: LocalMesh) -> None:
@@ -219,19 +221,19 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
             with pytest.raises(GrantDenied):
                 outsider.read(SAMPLES)
             # A second grant reaches it while it runs, and with it a wider login at the broker.
-            await until(lambda: hub.session.runtime.directory.alive(outsider.session.runtime.identity.tag))
+            await until(lambda: parts_of(hub).trust.directory.alive(parts_of(outsider).me.identity.tag))
             second = signed(mesh, "outsider", SAMPLES.address, reading)
             await operator.query(GRANT_ISSUE, IssueGrant(second.raw), node="hub")
-            await until(lambda: outsider.session.runtime.transport.counters()["renewals"] == 2)
+            await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] == 2)
             await edge.share(SAMPLES).ready(WAIT_S)
             await outsider.read(SAMPLES).ready(WAIT_S)
             # Revoked while it runs: refused by itself and by everyone else, and the broker's login shrinks.
             await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-            await until(lambda: outsider.session.runtime.transport.counters()["renewals"] == 3)
-            assert not hub.session.runtime.book.decide(grant.tag, Action.META_READ, TEMPERATURE.addr).allowed
+            await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] == 3)
+            assert not parts_of(hub).trust.book.decide(grant.tag, Action.META_READ, TEMPERATURE.addr).allowed
             with pytest.raises(GrantDenied):
-                await outsider.session.runtime.transport.subscribe(
-                    outsider.session.runtime.subjects.route_any_site("d", TEMPERATURE.addr),
+                await parts_of(outsider).connection.transport.subscribe(
+                    parts_of(outsider).connection.subjects.route_any_site("d", TEMPERATURE.addr),
                     lambda message: None,
                 )
         await operator.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")

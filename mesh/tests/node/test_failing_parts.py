@@ -16,6 +16,7 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Node, Work
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
+from node_parts import parts_of
 from waiting import POLL_S, WAIT_S, until
 from working import LEASE_S, worker
 
@@ -134,16 +135,16 @@ async def break_each_task(
             node = open_node()
             with owned_by(node.name):
                 parts = await app(await stack.enter_async_context(node))
-            session = node.session
+            session = parts_of(node)
             # The node is kept alive, so that one start serves for many tasks.
             monkeypatch.setattr(session, "_fail", lambda error: None)
             # The next success of a short task would clear its problem before it is seen.
-            monkeypatch.setattr(type(session.runtime.problems), "clear", lambda *args: None)
+            monkeypatch.setattr(type(session.records.problems), "clear", lambda *args: None)
             for task, trap in tasks_of(node.name).items():
                 kind = kind_of(task, trap)
                 if task.done() or task.cancelling() or kind in broken or kind.endswith(EXEMPT):
                     continue
-                session.heartbeats.failure = ""
+                session.presence.heartbeats.failure = ""
                 bug = Bug(f"in {kind}")
                 if not await throw_into(task, bug):
                     continue
@@ -234,7 +235,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
 
 
 def task_named(node: Node, name: str) -> asyncio.Task[Any]:
-    (task,) = (task for task in node.session.scope.tasks() if task.get_name().endswith(name))
+    (task,) = (task for task in parts_of(node).scope.tasks() if task.get_name().endswith(name))
     return task
 
 
@@ -252,7 +253,7 @@ async def test_a_node_that_has_failed_ends_its_block_and_the_voter_says_why(
         await until_status_has(hub, "edge has failed and ended: sending: Bug: no such key")
         assert "retire" not in await status_of(hub)
         async with mesh.node("edge"):
-            await until(lambda: not hub.session.voter.silent_members())
+            await until(lambda: not parts_of(hub).voter.silent_members())
             assert "has failed" not in await status_of(hub)
 
 
@@ -265,10 +266,10 @@ async def test_a_failed_node_closes_by_itself_if_its_program_does_not_leave_the_
     monkeypatch.setattr("meshfold.mesh.node.session.LEAVE_S", 0.0)
     with pytest.raises(Bug):
         async with mesh.node("hub") as hub:
-            hub.session.scope.call_soon(fail)
+            parts_of(hub).scope.call_soon(fail)
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()
-            await until(lambda: hub.session.scope.closed)
+            await until(lambda: parts_of(hub).scope.closed)
             assert not hub.transport.connected
 
 
@@ -302,7 +303,7 @@ async def test_a_cleanup_that_fails_leaves_no_task_no_connection_and_no_lock(mes
         async with mesh.node("hub") as hub:
             transport = hub.transport
             await hub.share(route("hub", "tank", "level", schema=Schema.float())).ready(WAIT_S)
-            for stage in hub.session._stages:
+            for stage in parts_of(hub)._stages:
                 stage.defer(fail)
     assert not tasks_of("hub")
     assert not transport.connected

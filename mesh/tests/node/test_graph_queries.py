@@ -14,6 +14,7 @@ from meshfold.mesh.protocol.node_queries import GRAPH, AskGraph
 from meshfold.mesh.protocol.report import REPORT, AskReport, Report
 from meshfold.security import Identity
 from msgspec.structs import replace
+from node_parts import parts_of
 from raw_calls import raw_call
 from waiting import until
 
@@ -50,7 +51,7 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
 async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("outsider") as outsider:
         event = edge.graph.publish(TEMPERATURE, 1.0)
-        stranger = outsider.session.runtime.identity
+        stranger = parts_of(outsider).me.identity
         for name in COMMANDS.keys() - {"audit", "catalog", "latest", "trace"}:
             args: dict[str, str | int | None] = (
                 {"event": event.id} if name == "open_payload" else {"route": TEMPERATURE.text}
@@ -58,7 +59,7 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
             if name in ("topology", "watermark", "validate"):
                 args = {}
             # Past the broker's fence, which would not even let the question through.
-            handler = edge.session.responder._served[GRAPH.name].handler
+            handler = parts_of(edge).responder._served[GRAPH.name].handler
             try:
                 found = await handler(stranger, AskGraph(name, args))
             except MeshfoldError as error:
@@ -79,7 +80,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        request_listener = hub.session.responder._listener
+        request_listener = parts_of(hub).responder._listener
         begun = 0
         monkeypatch.setattr(request_listener, "_jobs_each_max", 4)
         monkeypatch.setattr(request_listener, "_jobs_max", 8)
@@ -91,14 +92,14 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
             await go_on.wait()
             return {}
 
-        hub.session.responder.serve(raw_call("stand"), stand)
-        before = hub.session.runtime.refusals.rejected["limit"]
+        parts_of(hub).responder.serve(raw_call("stand"), stand)
+        before = parts_of(hub).records.refusals.rejected["limit"]
         asking = [
             asyncio.ensure_future(edge.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S))
             for _ in range(20)
         ]
         async with asyncio.timeout(WAIT_S):
-            while hub.session.runtime.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
+            while parts_of(hub).records.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
                 await asyncio.sleep(0)
         assert begun == 4
         assert (await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"
@@ -115,7 +116,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
 async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         answered = asyncio.Event()
-        usual = hub.session.responder._served[REPORT.name].handler
+        usual = parts_of(hub).responder._served[REPORT.name].handler
 
         async def answer(sender: Identity, asked: AskReport) -> Report:
             host = "later" if answered.is_set() else "earlier"
@@ -127,8 +128,8 @@ async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: Loca
             await answered.wait()
             raise WiringError("down")
 
-        await until(lambda: hub.session.runtime.directory.alive(edge.session.runtime.identity.tag))
-        hub.session.responder.serve(REPORT, answer)
-        edge.session.responder.serve(REPORT, fail)
+        await until(lambda: parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
+        parts_of(hub).responder.serve(REPORT, answer)
+        parts_of(edge).responder.serve(REPORT, fail)
         found = await operator.inspector.reports()
         assert found.answers["hub"].host == "later" and found.silent[0].startswith("edge")

@@ -23,6 +23,7 @@ from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh import Node, NodePlacement
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.store import window
+from node_parts import parts_of
 from random_networks import EVENTS, build, certain, reference, shapes_of
 from sample_actors import unexplained
 
@@ -252,7 +253,7 @@ def test_a_sender_does_not_wait_for_a_position_that_cannot_come(
     async def nothing_to_read(*_: object) -> dict[str, Any]:
         return {"seq": 0, "idle": True}
 
-    responder = nodes[1].session.responder
+    responder = parts_of(nodes[1]).responder
     served = responder._served["durable_position"]
     monkeypatch.setitem(responder._served, "durable_position", served._replace(handler=nothing_to_read))
     monkeypatch.setattr(window, "PROBE_S", 0.0)

@@ -27,6 +27,7 @@ from meshfold.mesh.presence import credentials
 from meshfold.mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.security import Identity
+from node_parts import parts_of
 
 WAIT_S = 30.0
 NUMBER = route("worker", "test", "n", schema=Schema.int())
@@ -204,7 +205,7 @@ async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_que
 ) -> None:
     monkeypatch.setattr(credentials, "KEYS_ASK_S", 0.05)
     async with mesh.node("hub") as hub:
-        answer = hub.session.responder._served[KEYS.name].handler
+        answer = parts_of(hub).responder._served[KEYS.name].handler
         asked = 0
 
         async def slowly(sender: Identity, request: FetchKeys) -> Any:
@@ -214,9 +215,9 @@ async def test_a_node_waits_longer_for_a_voter_that_is_slower_than_its_first_que
             await asyncio.sleep(10 * credentials.KEYS_ASK_S)
             return await answer(sender, request)
 
-        hub.session.responder.serve(KEYS, slowly)
+        parts_of(hub).responder.serve(KEYS, slowly)
         async with mesh.node("edge") as edge:
-            assert edge.session.heartbeats.running
+            assert parts_of(edge).presence.heartbeats.running
         assert 1 < asked < 10
 
 

@@ -15,6 +15,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
+from node_parts import parts_of
 from sealed_routes import READING, delivered, signed
 from waiting import until
 
@@ -60,7 +61,7 @@ async def test_a_recording_opens_for_the_range_of_epochs_of_a_grant(mesh: LocalM
             grant = signed(mesh, "outsider", WORDS.address)
             await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
             answer = await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-            await until(lambda e=answer.change.policy_epoch: edge.session.runtime.policy_epoch == e)
+            await until(lambda e=answer.change.policy_epoch: parts_of(edge).trust.policy_epoch == e)
             await say(edge, hub, word)
         await until(lambda: recording.frames >= 4)
         await recording.close()
@@ -70,7 +71,7 @@ async def test_a_recording_opens_for_the_range_of_epochs_of_a_grant(mesh: LocalM
         grant = for_the_past(mesh, "outsider", 1, 2)
         await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as auditor:
-            await until(lambda: bool(auditor.session.runtime.keyring.held_of_the_past()))
+            await until(lambda: bool(parts_of(auditor).sealing.keyring.held_of_the_past()))
             found = auditor.replay(WORDS, path)
             # The present is opened by PAYLOAD_OPEN; the past by the range.
             assert [event.value for event in found] == ["one", "two", "three"]
@@ -79,7 +80,7 @@ async def test_a_recording_opens_for_the_range_of_epochs_of_a_grant(mesh: LocalM
             assert [event.value for event in again] == [event.value for event in found]
             # Taken back, the keys go with the grant.
             await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-            await until(lambda: not auditor.session.runtime.keyring.held_of_the_past())
+            await until(lambda: not parts_of(auditor).sealing.keyring.held_of_the_past())
             with pytest.raises(GrantRevoked):
                 auditor.replay(WORDS, path)
         with pytest.raises(ConfigError, match="not a recording"):

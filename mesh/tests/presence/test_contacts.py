@@ -15,6 +15,7 @@ from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.contacts import RECIPIENTS_MAX
 from meshfold.mesh.protocol.report import REPORT, AskReport
+from node_parts import parts_of
 from waiting import POLL_S, until
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.int())
@@ -31,26 +32,26 @@ async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mes
         for r in (PRESSURE, LEVEL):
             await edge.share(r).ready(WAIT_S)
         await panel.read(PRESSURE).ready(WAIT_S)
-        tags = {node.name: node.session.runtime.identity.tag for node in (hub, edge, panel, other)}
-        heard = panel.session.runtime.directory.last(tags["edge"])
+        tags = {node.name: parts_of(node).me.identity.tag for node in (hub, edge, panel, other)}
+        heard = parts_of(panel).trust.directory.last(tags["edge"])
         assert heard is not None and [one.address for one in heard.routes] == [PRESSURE.address]
-        back = edge.session.runtime.directory.last(tags["panel"])
+        back = parts_of(edge).trust.directory.last(tags["panel"])
         assert back is not None and back.reads == [f"d {PRESSURE.address}"]
         # The voter hears everyone; who shares no route with anybody hears the voter, and nobody hears of it.
         await until(
             lambda: all(
-                hub.session.runtime.directory.alive(tags[name]) for name in ("edge", "panel", "other")
+                parts_of(hub).trust.directory.alive(tags[name]) for name in ("edge", "panel", "other")
             )
         )
-        await until(lambda: other.session.runtime.directory.alive(tags["hub"]))
+        await until(lambda: parts_of(other).trust.directory.alive(tags["hub"]))
         assert {member.name for member in other.members()} == {"hub"}
         assert "other" not in {member.name for node in (edge, panel) for member in node.members()}
 
 
 async def test_the_server_lets_nobody_but_voters_hear_the_heartbeats_of_others(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
-        subjects = panel.session.runtime.subjects
-        theirs = edge.session.runtime.identity.tag
+        subjects = parts_of(panel).connection.subjects
+        theirs = parts_of(edge).me.identity.tag
         for subject in (
             subjects.every("h"),
             subjects.beats,
@@ -58,8 +59,8 @@ async def test_the_server_lets_nobody_but_voters_hear_the_heartbeats_of_others(m
             subjects.beats_to(theirs),
         ):
             with pytest.raises(GrantDenied):
-                await panel.session.runtime.transport.subscribe(subject, lambda message: None)
-        probe = await hub.session.runtime.transport.subscribe(subjects.beats, lambda message: None)
+                await parts_of(panel).connection.transport.subscribe(subject, lambda message: None)
+        probe = await parts_of(hub).connection.transport.subscribe(subjects.beats, lambda message: None)
         await probe.close()
 
 
@@ -85,7 +86,7 @@ async def test_an_owner_that_was_started_again_is_met_again(mesh: LocalMesh) -> 
                 await edge.share(PRESSURE).ready(WAIT_S)
                 edge.graph.publish(PRESSURE, life)
                 await until(lambda: (last := panel.graph.latest(PRESSURE)) and last.value == life)  # noqa: B023
-                await until(lambda: panel.session.runtime.directory.alive(edge.session.runtime.identity.tag))
+                await until(lambda: parts_of(panel).trust.directory.alive(parts_of(edge).me.identity.tag))
         assert bridge.state == "ready"
 
 
@@ -116,10 +117,10 @@ async def test_a_member_is_found_by_its_name_though_nobody_here_hears_it(mesh: L
 async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         await edge.share(PRESSURE).ready(WAIT_S)
-        contacts = edge.session.contacts
+        contacts = parts_of(edge).presence.contacts
         tags = [number.to_bytes(8, "big") for number in range(RECIPIENTS_MAX + 1)]
         contacts.introduced = {tag: {RouteUse("d", PRESSURE.address)} for tag in tags}
-        parts = [to for _, to in contacts.address(edge.session.heartbeats._compose(1, False))][:-1]
+        parts = [to for _, to in contacts.address(parts_of(edge).presence.heartbeats._compose(1, False))][:-1]
         assert [len(to) for to in parts] == [RECIPIENTS_MAX, 1]
         assert [bytes.fromhex(subject[-16:]) for to in parts for subject in to] == tags
 
@@ -129,10 +130,10 @@ async def test_who_reads_no_more_is_not_taken_for_silent(mesh: LocalMesh) -> Non
         await edge.share(PRESSURE).ready(WAIT_S)
         bridge = panel.read(PRESSURE)
         await bridge.ready(WAIT_S)
-        theirs = panel.session.runtime.identity.tag
-        await until(lambda: edge.session.runtime.directory.alive(theirs))
+        theirs = parts_of(panel).me.identity.tag
+        await until(lambda: parts_of(edge).trust.directory.alive(theirs))
         await bridge.close()
-        await until(lambda: edge.session.runtime.directory.last(theirs) is None)
+        await until(lambda: parts_of(edge).trust.directory.last(theirs) is None)
         assert {member.name for member in edge.members()} == {"hub"}
         assert (await edge.query(REPORT, AskReport(), node="edge")).problems == []
 
@@ -144,9 +145,9 @@ async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_t
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         await hub.share(pulse).ready(WAIT_S)
         await panel.read(pulse).ready(WAIT_S)
-        directory = panel.session.runtime.directory
-        theirs = hub.session.runtime.identity.tag
-        counter = hub.session.heartbeats._counter
+        directory = parts_of(panel).trust.directory
+        theirs = parts_of(hub).me.identity.tag
+        counter = parts_of(hub).presence.heartbeats._counter
         while (last := directory.last(theirs)) is None or last.counter < counter + 3:
             assert last is None or [one.address for one in last.routes] == [pulse.address]
             await asyncio.sleep(POLL_S)
@@ -155,12 +156,12 @@ async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_t
 async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(PRESSURE).ready(WAIT_S)
-        bridge = edge.session.bridges.outgoing[PRESSURE.address]
+        bridge = parts_of(edge).bridges.outgoing[PRESSURE.address]
         checkpoint = bridge.checkpoint
         # As another thread does.
         vars(bridge)["checkpoint"] = lambda: (edge.share(LEVEL), checkpoint())[1]
         edge.graph.publish(PRESSURE, 1)
-        await edge.session.heartbeats.beat()
+        await parts_of(edge).presence.heartbeats.beat()
         del vars(bridge)["checkpoint"]
         await hub.read(LEVEL).ready(WAIT_S)
 
@@ -171,13 +172,13 @@ async def test_a_quiet_route_skips_heartbeats_until_a_reader_limits_its_producer
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(LEVEL).ready(WAIT_S)
         await panel.read(LEVEL).ready(WAIT_S)
-        bridges = panel.session.bridges
+        bridges = parts_of(panel).bridges
         producer = Producer(edge.graph.producer, edge.graph.incarnation)
         bridge = bridges.incoming[LEVEL.address]
         monkeypatch.setattr(bridge, "on_checkpoint", spy := Mock(wraps=bridge.on_checkpoint))
 
         def visits() -> int:
-            heard = panel.session.runtime.directory.last(producer.tag)
+            heard = parts_of(panel).trust.directory.last(producer.tag)
             spy.reset_mock()
             for _ in range(QUIET_BEATS):
                 bridges.on_checkpoints(producer, heard.routes if heard else [])

@@ -19,6 +19,7 @@ from meshfold.mesh.protocol import paging
 from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.security import CLOCK_MS_MAX
 from msgspec import structs
+from node_parts import parts_of
 from waiting import WAIT_S, until
 
 ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in range(3)]
@@ -89,11 +90,11 @@ def test_changes_cannot_make_a_heartbeat_grow_without_limit(field: str) -> None:
 
 async def test_changes_cannot_add_a_route_without_a_grant(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
-        directory = hub.session.runtime.directory
+        directory = parts_of(hub).trust.directory
         tag = intruder.graph.producer
         await until(lambda: directory.alive(tag))
         own = checkpoint(route("intruder", "line", "own", schema=Schema.int()))
-        vars(intruder.session.bridges)["checkpoints"] = lambda: [own, checkpoint(ROUTES[0])]
+        vars(parts_of(intruder).bridges)["checkpoints"] = lambda: [own, checkpoint(ROUTES[0])]
         await until(lambda: directory.owners(own.address))
         assert not directory.owners(ROUTES[0].address)
 
@@ -104,9 +105,9 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
             edge = await stack.enter_async_context(mesh.node("edge"))
             await edge.share(ROUTES[0]).ready(WAIT_S)
         async with mesh.node("hub") as hub:
-            directory = hub.session.runtime.directory
+            directory = parts_of(hub).trust.directory
             await until(lambda: directory.owners(ROUTES[0].address))
-            hub.session.heartbeat_receiver._followed.clear()
+            parts_of(hub).presence.receiver._followed.clear()
             directory.forget(bytes.fromhex(edge.id))
             await until(lambda: directory.owners(ROUTES[0].address))
 
@@ -122,10 +123,10 @@ async def test_a_broker_cannot_fill_the_memory_with_heartbeats_on_invented_subje
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        receiver = hub.session.heartbeat_receiver
+        receiver = parts_of(hub).presence.receiver
         moved = list[str]()
         on_signed = receiver._on_signed
-        heartbeats = edge.session.heartbeats
+        heartbeats = parts_of(edge).presence.heartbeats
         sender = edge.id
 
         def broker(message: Message) -> None:

@@ -16,14 +16,15 @@ from meshfold.mesh.base.files import write_private
 from meshfold.mesh.member.enrolment import MemberFolder
 from meshfold.mesh.member.enrolment.grant_files import read_identity
 from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS
+from meshfold.mesh.member.introduced import Introduced
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.mesh.rpc.sealed_messages import Introduced
 from meshfold.mesh.transport.login import jwt_expiry_s
 from meshfold.mesh.voter.credential_renewal import Renewed
 from meshfold.security import AT_ONCE, Grant, Identity
+from node_parts import control_of, parts_of
 from open_broker import wide_open
 from sealed_routes import signed
 from waiting import until
@@ -52,11 +53,11 @@ def age(mesh: LocalMesh, folder: Path) -> Identity:
 
 async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        held = hub.session.runtime.book.grants_of(hub.session.runtime.identity.tag)
+        held = parts_of(hub).trust.book.grants_of(parts_of(hub).me.identity.tag)
         # It ends in an hour, which is within the time in which standing grants are renewed.
         lent = signed(mesh, "hub", SECRET.address)
         await operator.query(GRANT_ISSUE, IssueGrant(lent.raw), node="hub")
-        answer = await hub.session.credentials._ask_keys(WAIT_S)
+        answer = await parts_of(hub).presence.credentials._ask_keys(WAIT_S)
         assert set(answer.grants) == {one.raw for one in (*held, lent)}
         # And it is revoked alone.
         again = signed(mesh, "hub", SECRET.address)
@@ -64,8 +65,8 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
         with contextlib.suppress(TransportTimeout):
             # The voter logs in anew for it, and its answer may be lost.
             await operator.query(GRANT_REVOKE, RevokeGrant(lent.hash.hex()), node="hub")
-        await until(lambda: lent.hash in hub.session.runtime.book.policy.revoked)
-        assert again in hub.session.runtime.book.grants_of(hub.session.runtime.identity.tag)
+        await until(lambda: lent.hash in parts_of(hub).trust.book.policy.revoked)
+        assert again in parts_of(hub).trust.book.grants_of(parts_of(hub).me.identity.tag)
 
 
 async def test_a_voters_own_grant_is_given_again_before_it_ends(
@@ -74,7 +75,7 @@ async def test_a_voters_own_grant_is_given_again_before_it_ends(
     monkeypatch.setattr("meshfold.mesh.member.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
     async with mesh.node("hub") as hub:
         (known,) = hub._enrolment.grants
-        answer = await hub.session.credentials._ask_keys(WAIT_S)
+        answer = await parts_of(hub).presence.credentials._ask_keys(WAIT_S)
         ends = [Grant.parse(raw).not_after_ms for raw in answer.grants]
         assert max(ends) > known.not_after_ms + 24 * HOUR_MS
 
@@ -87,18 +88,18 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
         await edge.share(SECRET).ready(WAIT_S)
         async with Node.open("guest", context=folder.path / "context.json") as guest:
             await guest.read(SECRET).ready(WAIT_S)
-            fresh = guest.session.runtime.identity
+            fresh = parts_of(guest).me.identity
             assert fresh.raw != old.raw
             assert (fresh.node_pub, fresh.login_pub, fresh.name) == (old.node_pub, old.login_pub, old.name)
             assert fresh.not_after_ms > time.time_ns() // 1_000_000 + IDENTITY_MS - HOUR_MS
             # Others learn of it by its heartbeats, and an older record sent again does not unsay it.
             await until(
                 lambda: (
-                    (seen := hub.session.runtime.directory.lookup(old.tag)) is not None
+                    (seen := parts_of(hub).trust.directory.lookup(old.tag)) is not None
                     and seen.raw == fresh.raw
                 )
             )
-            assert hub.session.runtime.directory.admit(old.raw).raw == fresh.raw
+            assert parts_of(hub).trust.directory.admit(old.raw).raw == fresh.raw
             edge.graph.publish(SECRET, "still read")
             await until(lambda: guest.read(SECRET).counters["delivered"] == 1)
         assert read_identity(folder.path) == fresh
@@ -108,8 +109,7 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
 
 async def let_grants_end(mesh: LocalMesh, hub: Node, folder: MemberFolder) -> str:
     """Let what a node got by joining have ended an hour ago, at the voter and in its folder; returns the grant's id."""
-    assert hub.session.voter.control is not None
-    log = hub.session.voter.control.log
+    log = control_of(hub).log
     (given,) = folder.enrolment().grants
     old = authority_of(mesh).issuer.issue_grant(
         given.subject_pub,
@@ -148,9 +148,8 @@ async def test_what_was_revoked_is_not_given_again_when_its_revocation_is_forgot
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         ended = await let_grants_end(mesh, hub, folder)
         await operator.query(GRANT_REVOKE, RevokeGrant(ended), node="hub")
-        assert hub.session.voter.control is not None
-        assert await hub.session.voter.control.policy_store.prune(time.time_ns() // 1_000_000)
-        assert not hub.session.voter.control.policy_store.record.revoked
+        assert await control_of(hub).policy_store.prune(time.time_ns() // 1_000_000)
+        assert not control_of(hub).policy_store.record.revoked
     async with mesh.node("hub"):
         with pytest.raises(GrantDenied, match="no valid grant"):
             async with Node.open("guest", context=folder.path / "context.json"):
@@ -178,7 +177,7 @@ async def test_write_requests_and_their_answers_carry_the_renewed_identity(
         await allow(mesh, operator, "edge", pump.address)
         await edge.share(LAMP.request).ready(WAIT_S)
         async with Node.open("guest", context=folder.path / "context.json") as guest:
-            fresh = guest.session.runtime.identity
+            fresh = parts_of(guest).me.identity
             assert fresh.raw != old.raw
             await guest.share(pump).ready(WAIT_S)
             # Whoever sees all traffic: who writes and who answers shows the record that does not end within the hour.
@@ -203,26 +202,26 @@ async def test_a_voters_newer_identity_reaches_the_folders_of_its_members(
         folder = await joined(mesh, tmp_path / "guest", (int(Action.META_READ), SECRET.address))
     old = age(mesh, mesh.state_dir / "nodes" / "hub")
     async with mesh.node("hub") as hub:
-        fresh = hub.session.runtime.identity
+        fresh = parts_of(hub).me.identity
         assert fresh.raw != old.raw, "the machine that holds the issuer renews at the start"
         async with Node.open("guest", context=folder.path / "context.json") as guest:
-            assert len(guest.session.runtime.voters) == 1
+            assert len(parts_of(guest).trust.voters) == 1
         (kept,) = MemberFolder.open(folder.path).file.voters
         assert Identity.parse(kept).raw == fresh.raw
         assert MemberFolder.open(folder.path).context().voters == (kept,)
         async with Node.open("guest", context=folder.path / "context.json") as again:
-            assert [voter.raw for voter in again.session.runtime.voters] == [kept]
+            assert [voter.raw for voter in parts_of(again).trust.voters] == [kept]
 
 
 async def test_a_retired_nodes_identity_is_not_renewed(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         old = age(mesh, folder.path)
-        control = hub.session.voter.control
+        control = parts_of(hub).voter.control
         assert control is not None
         assert control.renewal.renew(old, [], 0, login=False).identity != b""
         await until(lambda: f"member/{old.tag.hex()}" in control.log.state.values)
-        await operator.session.requester.ask(
-            hub.session.runtime.identity, MEMBER_RETIRE, WhichMember("guest"), WAIT_S
+        await parts_of(operator).requester.ask(
+            parts_of(hub).me.identity, MEMBER_RETIRE, WhichMember("guest"), WAIT_S
         )
         assert control.renewal.renew(old, [], 0, login=False) == Renewed()

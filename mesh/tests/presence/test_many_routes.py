@@ -22,6 +22,7 @@ from meshfold.mesh.protocol.call import Call
 from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode, encode
 from meshfold.security.grant import CHAIN_BYTES_MAX
 from meshfold.security.grant_book import GRANTS_EACH_MAX
+from node_parts import parts_of
 from waiting import WAIT_S, until
 
 Reading = dataclasses.make_dataclass("Reading", [(f"channel_{number}", float) for number in range(40)])
@@ -73,9 +74,9 @@ async def test_no_message_grows_with_the_number_of_routes(
             for value, node in ((2.0, edge), (3.0, panel)):
                 node.transport._connection.client._abort()
                 await publish_on_all(edge, panel, value)
-        directory = panel.session.runtime.directory
+        directory = parts_of(panel).trust.directory
         await until(lambda: (last := directory.last(edge.graph.producer)) is None or last.closing)
-        rows = [row for bridge in panel.session.bridges.readers() for row in bridge.flow("panel")]
+        rows = [row for bridge in parts_of(panel).bridges.readers() for row in bridge.flow("panel")]
         assert len(rows) == len(readers) and not any(row.unexplained or row.unknown_tail for row in rows)
         assert {row.offered for row in rows} == {3}
     assert sizes.keys() >= {"heartbeats", "contacts", "retained", "frames"}
@@ -90,7 +91,7 @@ async def test_no_message_grows_with_the_number_of_routes(
 async def test_a_heartbeat_looks_only_at_routes_that_have_changed(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         await asyncio.gather(*[edge.share(r).ready(WAIT_S) for r in ROUTES[:20]])
-        bridges = edge.session.bridges
+        bridges = parts_of(edge).bridges
         before = bridges.checkpoints()
         with mock.patch.object(
             OutgoingBridge, "checkpoint", autospec=True, side_effect=OutgoingBridge.checkpoint
@@ -110,10 +111,13 @@ async def test_contacts_that_do_not_fit_one_answer_come_in_the_next(
     async with mesh.node("hub") as hub, mesh.node("panel") as panel, mesh.node("edge") as edge:
         hub.read(ROUTES[0])
         panel.read(ROUTES[0])
-        await until(lambda: hub.session.runtime.directory.users("d", ROUTES[0].address))
+        await until(lambda: parts_of(hub).trust.directory.users("d", ROUTES[0].address))
         await edge.share(ROUTES[0]).ready(WAIT_S)
         await until(
-            lambda: edge.session.contacts.introduced.keys() == {hub.graph.producer, panel.graph.producer}
+            lambda: (
+                parts_of(edge).presence.contacts.introduced.keys()
+                == {hub.graph.producer, panel.graph.producer}
+            )
         )
 
 

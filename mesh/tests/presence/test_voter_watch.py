@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from meshfold.mesh.node.local import LocalMesh
+from node_parts import parts_of
 from waiting import until
 
 
@@ -23,7 +24,7 @@ async def test_a_member_says_once_that_the_only_voter_is_away_and_once_that_it_i
     hub = mesh.node("hub")
     await hub.__aenter__()
     async with mesh.node("edge") as edge:
-        await until(lambda: edge.session.runtime.directory.alive(hub.session.runtime.identity.tag))
+        await until(lambda: parts_of(edge).trust.directory.alive(parts_of(hub).me.identity.tag))
         await hub.__aexit__(None, None, None)
         await until(lambda: bool(said()))
         async with mesh.node("hub"):

@@ -15,6 +15,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import NOTHING, Call, ChangeRequest, Nothing, Record
 from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 from msgspec import inspect, structs
+from node_parts import parts_of
 
 
 def declared() -> list[Call[Any, Any]]:
@@ -94,9 +95,9 @@ async def test_each_call_is_served_by_the_nodes_that_it_names(mesh: LocalMesh) -
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         for node in (hub, edge):
             # These parts are made when they are first used.
-            assert node.session.durable and node.session.failover.queues
-        at_voter = {served.call for served in hub.session.responder._served.values()}
-        at_member = {served.call for served in edge.session.responder._served.values()}
+            assert parts_of(node).durable and parts_of(node).failover.queues
+        at_voter = {served.call for served in parts_of(hub).responder._served.values()}
+        at_member = {served.call for served in parts_of(edge).responder._served.values()}
     expected = {call for call in CALLS if call.name not in OF_LINKS}
     assert {call.name for call in at_voter ^ expected} == set()
     assert {
@@ -128,7 +129,7 @@ async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mes
         assert await operator.query(newer(GRANT_LIST.name), NewerRequest()) == NOTHING
         with pytest.raises(FrameRejected, match="unknown field `only_if`"):
             await operator.query(newer(GRANT_REVOKE.name), NewerRequest())
-        assert hub.session.runtime.refusals.rejected["format"] == 1
+        assert parts_of(hub).records.refusals.rejected["format"] == 1
         with pytest.raises(ConfigError, match="unknown query 'later'") as unknown:
             await operator.query(newer("later"), NewerRequest())
         assert unknown.value.item == "query"

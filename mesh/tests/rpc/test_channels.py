@@ -15,6 +15,7 @@ from meshfold.mesh.rpc.write_server import QUICK_MIN
 from meshfold.security import Capability
 from meshfold.security.channel import REQUEST
 from meshfold.security.channel_table import ChannelTable
+from node_parts import parts_of
 from waiting import WAIT_S, until
 from writing_lamp import LAMP, writing
 
@@ -24,8 +25,8 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
 ) -> None:
     async with writing(mesh) as (edge, panel, shadow):
         shadow.device(lambda value: value)
-        owner = edge.session.runtime
-        request = panel.session.runtime.transport.request
+        owner = parts_of(edge)
+        request = parts_of(panel).connection.transport.request
         ways: list[str] = []
         twice = False
 
@@ -34,7 +35,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
                 ways.append("channel" if data.startswith(REQUEST) else "box")
                 if twice:
                     await request(subject, data, timeout_s=timeout_s)
-                    owner.channels = ChannelTable(owner.clock.mono_ms())
+                    owner.sealing.channels = ChannelTable(owner.me.clock.mono_ms())
             return await request(subject, data, timeout_s=timeout_s)
 
         async def write() -> list[str]:
@@ -48,7 +49,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
             old.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
             assert await write() == ["box"]
         # The owner lost its channels long before the request, so it is sent again.
-        owner.channels = ChannelTable(owner.clock.mono_ms() - int(WAIT_S * 1000))
+        owner.sealing.channels = ChannelTable(owner.me.clock.mono_ms() - int(WAIT_S * 1000))
         assert [await write(), await write()] == [["channel", "box"], ["channel"]]
         twice = True
         with pytest.raises(TransportTimeout, match="may have been executed"):
@@ -87,8 +88,8 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
         shadow.device(lambda value: value)
         for _ in range(earlier):
             await panel.request(LAMP.request, 0.5, timeout=WAIT_S)
-        subscribe = edge.session.runtime.transport.subscribe
-        request = panel.session.runtime.transport.request
+        subscribe = parts_of(edge).connection.transport.subscribe
+        request = parts_of(panel).connection.transport.request
         handlers: list[MessageHandler] = []
 
         async def noting(subject: str, handler: MessageHandler) -> Subscribed:
@@ -104,7 +105,7 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
                 assert not edge.graph.flow.published(heater)
             return await request(subject, data, timeout_s=timeout_s)
 
-        rejected = edge.session.runtime.refusals.rejected
+        rejected = parts_of(edge).records.refusals.rejected
         monkeypatch.setattr(edge.transport, "subscribe", noting)
         await edge.share(heater).ready(WAIT_S)
         monkeypatch.setattr(panel.transport, "request", broker)

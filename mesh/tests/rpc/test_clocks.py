@@ -18,6 +18,7 @@ from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.ops.cli.mesh_checks import clock_check
 from meshfold.security import CLOCK_MS_MAX
+from node_parts import control_of, parts_of
 from reporting import told_by
 from sealed_routes import FLOW, READING, signed
 from voting import NAMES, WAIT_S, Voters
@@ -51,23 +52,24 @@ async def test_a_clock_that_was_wrong_while_a_node_ran_has_no_effect_once_it_is_
         await hub.read(LEVEL).ready(WAIT_S)
         for wrong in (edge, hub):
             await arrives(edge, hub, 1)
-            refused = sum(hub.session.runtime.refusals.rejected[reason] for reason in ("clock", "age"))
+            refused = sum(parts_of(hub).records.refusals.rejected[reason] for reason in ("clock", "age"))
             set_clock(wrong, off_s)
 
             def lost(before: int = refused) -> bool:
                 edge.graph.publish(LEVEL, 2)
                 return (
-                    sum(hub.session.runtime.refusals.rejected[reason] for reason in ("clock", "age")) > before
+                    sum(parts_of(hub).records.refusals.rejected[reason] for reason in ("clock", "age"))
+                    > before
                 )
 
             await until(lost)
             # Meanwhile questions are answered all the same.
             assert (
-                await edge.session.requester.ask(hub.session.runtime.identity, REPORT, AskReport(), WAIT_S)
+                await parts_of(edge).requester.ask(parts_of(hub).me.identity, REPORT, AskReport(), WAIT_S)
             ).name == "hub"
             set_clock(wrong, 0)
             await arrives(edge, hub, 3)
-        assert hub.session.runtime.opener.starts.fenced == {}
+        assert parts_of(hub).sealing.opener.starts.fenced == {}
 
 
 @pytest.mark.parametrize("off_s", [-DAY_S // 2, 50, 2 * DAY_S, 400 * DAY_S])
@@ -80,7 +82,7 @@ async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
             await edge.share(LEVEL).ready(WAIT_S)
             await hub.read(LEVEL).ready(WAIT_S)
             await arrives(edge, hub, 1)
-            assert hub.session.runtime.opener.starts.fenced == {}
+            assert parts_of(hub).sealing.opener.starts.fenced == {}
 
     await right()
     start_with(monkeypatch, (0, off_s))
@@ -93,8 +95,7 @@ async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
     start_with(monkeypatch, (off_s, off_s))
     async with mesh.node("hub") as hub:
         # New keys are to begin by the voter's clock.
-        assert hub.session.voter.control is not None
-        await hub.session.voter.control.policy_store.rotate(())
+        await control_of(hub).policy_store.rotate(())
         async with mesh.node("edge") as edge:
             await edge.share(LEVEL).ready(WAIT_S)
             await hub.read(LEVEL).ready(WAIT_S)
@@ -110,9 +111,9 @@ async def test_members_go_on_while_the_clock_of_their_voter_is_wrong(
     start_with(monkeypatch, (3600,))
     async with mesh.node("hub"), mesh.node("edge") as edge:
         # What it tells everyone is refused; asked, it says that the policy is still the same.
-        keeper = edge.session.runtime.policy
-        before = edge.session.runtime.refusals.rejected["clock"]
-        await until(lambda: edge.session.runtime.refusals.rejected["clock"] > before + 3)
+        keeper = parts_of(edge).trust.policy
+        before = parts_of(edge).records.refusals.rejected["clock"]
+        await until(lambda: parts_of(edge).records.refusals.rejected["clock"] > before + 3)
         heard_ms = keeper._heard_ms
         assert heard_ms is not None
         await until(lambda: (keeper._heard_ms or 0) > heard_ms)
@@ -151,13 +152,15 @@ async def test_members_are_found_while_the_leading_voter_has_a_wrong_clock(
         leader = voters.nodes[NAMES[0]]
         async with three.node("edge") as edge:
             set_clock(leader, 3600)
-            await until(lambda: not leader.session.runtime.directory.present())
-            await until(lambda: bool(leader.session.clock_check.problem()))
+            await until(lambda: not parts_of(leader).trust.directory.present())
+            await until(lambda: bool(parts_of(leader).presence.clock_check.problem()))
             assert three.context is not None
             # Without heartbeats, this node does not notice that the leader is silent.
             async with Node("edge", three.context, quiet=True) as asker:
                 await asker.control_log.get("app/edge/led")
-                assert edge.name in [one.name for one in (await asker.session.discovery.everyone()).living]
+                assert edge.name in [
+                    one.name for one in (await parts_of(asker).presence.discovery.everyone()).living
+                ]
     finally:
         await voters.stop(*list(voters.nodes))
 
@@ -175,7 +178,7 @@ async def test_a_node_whose_clock_is_off_is_told_so_with_the_offset_and_that_it_
             assert any(told in problem and "refused" in problem for problem in problems)
             set_clock(edge, 0)
             await until(lambda: "the clock of edge is right again" in caplog.text)
-            assert edge.session.clock_check.problem() == ""
+            assert parts_of(edge).presence.clock_check.problem() == ""
     assert caplog.text.count(told) == 1
 
 
@@ -184,20 +187,20 @@ async def test_a_node_that_is_not_heard_for_its_clock_is_not_called_silent(
 ) -> None:
     start_with(monkeypatch, (0, 0))
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        watch = hub.session.clock_check
-        await until(lambda: hub.session.runtime.directory.alive(edge.session.runtime.identity.tag))
+        watch = parts_of(hub).presence.clock_check
+        await until(lambda: parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
         for off_s, told in (
             (-10 * DAY_S, "864000 s behind that of hub"),
             (600, "600 s ahead of that of hub"),
         ):
             set_clock(edge, off_s)
-            await until(lambda: not hub.session.runtime.directory.alive(edge.session.runtime.identity.tag))
+            await until(lambda: not parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
             await until(lambda: any(f"the clock of edge is {told}" in one.text for one in watch.problems()))  # noqa: B023
             assert await told_by(hub) == [problem.line for problem in watch.problems()]
             set_clock(edge, 0)
             await until(
                 lambda: (
-                    hub.session.runtime.directory.alive(edge.session.runtime.identity.tag)
+                    parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag)
                     and not watch.problems()
                 )
             )
@@ -211,13 +214,13 @@ async def test_the_only_voter_learns_from_its_members_that_its_own_clock_is_wron
     async with mesh.node("hub") as hub, mesh.node("edge"), mesh.node("gate") as other:
         set_clock(hub, 10 * DAY_S)
         told = "the clock of hub is 864000 s ahead of the other nodes'"
-        await until(lambda: told in hub.session.clock_check.problem())
+        await until(lambda: told in parts_of(hub).presence.clock_check.problem())
         assert [one for one in await told_by(hub) if "silent" in one or "the clock of" in one] == [
-            hub.session.clock_check.problem()
+            parts_of(hub).presence.clock_check.problem()
         ]
         # A member is not told to follow a clock that is known to be wrong.
-        await other.session.clock_check.compare()
-        assert other.session.clock_check.problem() == ""
+        await parts_of(other).presence.clock_check.compare()
+        assert parts_of(other).presence.clock_check.problem() == ""
 
 
 @pytest.mark.parametrize(
@@ -263,7 +266,7 @@ async def test_a_voter_whose_clock_nobody_shares_forgets_no_revocation(
         grant = signed(mesh, "outsider", FLOW.address, READING)
         await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-        watch = hub.session.clock_check
+        watch = parts_of(hub).presence.clock_check
         await watch.compare()
         assert watch.confirmed
         set_clock(hub, 400 * DAY_S + ENDED_MS)

@@ -14,6 +14,7 @@ from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.rpc import control_log
 from meshfold.mesh.voter import log_handlers
 from meshfold.ops.cli import app as cli
+from node_parts import parts_of
 
 WAIT_S = 60.0
 
@@ -61,7 +62,7 @@ async def test_a_change_whose_answer_was_lost_is_applied_once(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        voters = edge.session.voter_client
+        voters = parts_of(edge).voter_client
         ask = voters.ask
         lost = [2]
 
@@ -109,10 +110,10 @@ async def test_a_watch_is_gap_free_over_a_restart_of_the_voter(mesh: LocalMesh) 
 async def test_a_watch_that_is_held_ends_with_its_log(mesh: LocalMesh) -> None:
     """Waiting for the growth of a log that ended returns at once: a loop around it would hold the event loop for ever."""
     async with mesh.node("hub") as hub:
-        control = hub.session.voter.control
+        control = parts_of(hub).voter.control
         assert control is not None
         asked = WatchLog("app/hub/", after=2**40)
-        held = asyncio.ensure_future(control.log_handlers.watch(hub.session.runtime.identity, asked))
+        held = asyncio.ensure_future(control.log_handlers.watch(parts_of(hub).me.identity, asked))
         await asyncio.sleep(0)
         control.log.state.end()
         assert (await held).changes == []
@@ -178,10 +179,10 @@ async def test_one_node_cannot_take_the_room_of_others_and_an_administrator_make
         await hub.control_log.put("app/hub/a", bytes(900))
         with pytest.raises(GrantDenied):
             await edge.control_log.delete("app/hub/a")
-        found = await operator.session.voter_client.ask(LOG_USAGE, NOTHING, WAIT_S)
+        found = await parts_of(operator).voter_client.ask(LOG_USAGE, NOTHING, WAIT_S)
         assert found.owners == [OwnerUsage(name, 910 - (name == "hub"), keys=1) for name in ("edge", "hub")]
         with pytest.raises(GrantDenied, match="KEY_ADMIN"):
-            await edge.session.voter_client.ask_once(LOG_USAGE, NOTHING, WAIT_S)
+            await parts_of(edge).voter_client.ask_once(LOG_USAGE, NOTHING, WAIT_S)
         await operator.control_log.delete("app/edge/a")
         with pytest.raises(GrantDenied):
             await operator.control_log.put("app/edge/a", b"")

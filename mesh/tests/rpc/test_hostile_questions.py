@@ -16,8 +16,8 @@ from meshfold.mesh.protocol.discovery import CLOCK
 from meshfold.mesh.protocol.records import Query, encode
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.subjects import GROUP
-from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.security.allowance import Allowance
+from node_parts import parts_of
 from open_broker import wide_open
 from raw_calls import raw_call
 from waiting import until
@@ -28,9 +28,9 @@ DEEP = b'{"command":"status","args":{"a":' + b"[" * 5000 + b"]" * 5000 + b"}}"
 
 async def put(asker: Node, asked: Node, body: bytes, reply: str) -> None:
     """Send a box as a question, with a reply subject of our choice."""
-    subject = asker.session.runtime.subjects.node("q", asked.session.runtime.identity.tag)
-    box = seal_message(asker.session.runtime, FrameKind.QUERY, asked.session.runtime.identity, body, subject)
-    await asker.session.runtime.transport.publish(subject, box, reply=reply)
+    subject = parts_of(asker).connection.subjects.node("q", parts_of(asked).me.identity.tag)
+    box = parts_of(asker).sealing.seal_message(FrameKind.QUERY, parts_of(asked).me.identity, body, subject)
+    await parts_of(asker).connection.transport.publish(subject, box, reply=reply)
 
 
 async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
@@ -39,15 +39,15 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         with caplog.at_level(logging.ERROR):
             await put(intruder, hub, DEEP, "")
-            await until(lambda: hub.session.runtime.refusals.rejected["decode"] == 1)
+            await until(lambda: parts_of(hub).records.refusals.rejected["decode"] == 1)
         assert not caplog.records
         assert (await intruder.query(REPORT, AskReport(), node="hub")).name == "hub"
 
 
 async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder, mesh.node("edge") as edge:
-        subjects = hub.session.runtime.subjects
-        victim = edge.session.runtime.identity.tag
+        subjects = parts_of(hub).connection.subjects
+        victim = parts_of(edge).me.identity.tag
         heard: list[str] = []
         listener = wide_open(mesh)
         await listener.connect()
@@ -57,8 +57,8 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
                 await listener.subscribe(subject, lambda message: heard.append(message.subject))
             for subject in elsewhere:
                 await put(intruder, hub, encode(Query("status")), subject)
-            await until(lambda: hub.session.runtime.refusals.rejected["address"] == len(elsewhere))
-            await hub.session.runtime.transport.barrier()
+            await until(lambda: parts_of(hub).records.refusals.rejected["address"] == len(elsewhere))
+            await parts_of(hub).connection.transport.barrier()
             await listener.barrier()
             assert heard == []
         finally:
@@ -67,26 +67,26 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
 
 async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("leaver") as leaver:
-        runtime = leaver.session.runtime
-        identity = hub.session.runtime.identity
-        own = runtime.transport
+        parts = parts_of(leaver)
+        identity = parts_of(hub).me.identity
+        own = parts.connection.transport
         other = wide_open(mesh)
-        other._inbox_prefix = leaver.session.runtime.subjects.inbox(leaver.session.runtime.identity.tag)
+        other._inbox_prefix = parts_of(leaver).connection.subjects.inbox(parts_of(leaver).me.identity.tag)
         await other.connect()
         try:
-            runtime.transport = other
-            assert await leaver.session.requester.ask(identity, CLOCK, NOTHING, WAIT_S)
+            parts.connection.transport = other
+            assert await parts_of(leaver).requester.ask(identity, CLOCK, NOTHING, WAIT_S)
             done = await command(mesh, "node", "retire", "leaver")
             assert done.code == 0, done.error
             for question in ("clock", "challenge", "status", "contacts"):
                 with pytest.raises(GrantRevoked, match="was retired"):
-                    await leaver.session.requester.ask(identity, raw_call(question), {}, WAIT_S)
-            before = hub.session.runtime.refusals.rejected["revoked"]
-            await leaver.session.heartbeats.beat()
+                    await parts_of(leaver).requester.ask(identity, raw_call(question), {}, WAIT_S)
+            before = parts_of(hub).records.refusals.rejected["revoked"]
+            await parts_of(leaver).presence.heartbeats.beat()
             async with asyncio.timeout(WAIT_S):
-                await until(lambda: hub.session.runtime.refusals.rejected["revoked"] > before)
+                await until(lambda: parts_of(hub).records.refusals.rejected["revoked"] > before)
         finally:
-            runtime.transport = own
+            parts.connection.transport = own
             await other.close()
 
 
@@ -103,12 +103,12 @@ async def test_large_heartbeats_are_read_up_to_an_allowance(mesh: LocalMesh) -> 
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         liar = Liar(intruder)
         size = 800_000
-        hub.session.heartbeat_receiver._read_bytes = Allowance(5 * size // 2, 1)
-        before = hub.session.runtime.refusals.rejected["limit"]
+        parts_of(hub).presence.receiver._read_bytes = Allowance(5 * size // 2, 1)
+        before = parts_of(hub).records.refusals.rejected["limit"]
         for _ in range(4):
             await liar.says(groups=[{"group": "x" * size}])
-        await until(lambda: hub.session.runtime.refusals.rejected["limit"] > before)
+        await until(lambda: parts_of(hub).records.refusals.rejected["limit"] > before)
         # What is small is heard still.
         await liar.says(groups=[], pid=7)
-        tag = intruder.session.runtime.identity.tag
-        await until(lambda: (last := hub.session.runtime.directory.last(tag)) is not None and last.pid == 7)
+        tag = parts_of(intruder).me.identity.tag
+        await until(lambda: (last := parts_of(hub).trust.directory.last(tag)) is not None and last.pid == 7)

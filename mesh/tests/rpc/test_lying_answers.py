@@ -33,6 +33,7 @@ from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, RouteRow,
 from meshfold.mesh.protocol.traces import TRACE, AskTrace
 from meshfold.ops.cli.support import emit
 from msgspec.structs import replace
+from node_parts import parts_of
 from waiting import until
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
@@ -56,7 +57,7 @@ async def narrow(mesh: LocalMesh, node: Node) -> Liar:
     """Give a node without grants one on a route of its own; then it is asked what members are asked."""
     done = await command(mesh, "grant", "issue", node.name, OWN.text, "--action", "OWN")
     assert done.code == 0, done.error
-    await until(lambda: node.session.heartbeats.running)
+    await until(lambda: parts_of(node).presence.heartbeats.running)
     return Liar(node)
 
 
@@ -76,7 +77,7 @@ def catalog_row(r: Route[Any], **fields: Any) -> RouteRow:
 
 async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder, mesh.node("operator") as operator:
-        await until(lambda: hub.session.runtime.directory.alive(intruder.session.runtime.identity.tag))
+        await until(lambda: parts_of(hub).trust.directory.alive(parts_of(intruder).me.identity.tag))
         liar = Liar(intruder)
         wrong = {"routes": [None], "rows": [{}], "spans": [{}], "name": 5}
         lies = [(call, request, document) for call, request in ASKED for document in ({}, wrong)]
@@ -121,7 +122,7 @@ async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytes
 
     monkeypatch.setattr("meshfold.mesh.node.inspector.PAGES_MAX", 3)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        hub.session.responder.serve(ROWS, endless)
+        parts_of(hub).responder.serve(ROWS, endless)
         assert "more than 3 pages" in (await operator.audit_flow()).silent[0]
         Liar(hub).answers("rows", Rows(next="a"))
         assert "out of order" in (await operator.audit_flow()).silent[0]

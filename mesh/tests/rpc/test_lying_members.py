@@ -22,6 +22,7 @@ from meshfold.mesh.protocol.records import Heartbeat
 from meshfold.mesh.protocol.report import REPORT, AskReport, VoterReport
 from meshfold.security import Identity
 from msgspec import structs
+from node_parts import control_of, parts_of
 from raw_calls import raw_call
 from waiting import until
 
@@ -36,16 +37,16 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
     assert mesh.context is not None
     async with mesh.node("hub") as hub, mesh.node("gate") as gate, mesh.node("intruder") as intruder:
         await Liar(intruder).says(name="gate")
-        await until(lambda: hub.session.runtime.refusals.rejected["member"])
-        assert hub.session.runtime.directory.by_name(
-            "gate", frozenset()
-        ) == hub.session.runtime.directory.lookup(gate.session.runtime.identity.tag)
+        await until(lambda: parts_of(hub).records.refusals.rejected["member"])
+        assert parts_of(hub).trust.directory.by_name("gate", frozenset()) == parts_of(
+            hub
+        ).trust.directory.lookup(parts_of(gate).me.identity.tag)
         done = await command(mesh, "grant", "issue", "gate", SECRET.text, *READING, "--json")
         assert done.code == 0, done.error
         listed = (await command(mesh, "grant", "ls", "--json")).document["grants"]
         assert [row["subject"] for row in listed if row["id"] == done.document["id"]] == ["gate"]
         assert bytes.fromhex(done.document["id"]) not in {
-            one.hash for one in hub.session.runtime.book.grants_of(intruder.session.runtime.identity.tag)
+            one.hash for one in parts_of(hub).trust.book.grants_of(parts_of(intruder).me.identity.tag)
         }
 
 
@@ -54,26 +55,25 @@ async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: Lo
     leads = GroupRow("control", "log", "intruder", 10**9, 10**9, "control:1000000000", ("intruder",))
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         liar = Liar(intruder)
-        true = await intruder.session.responder.answer_self(REPORT, AskReport())
+        true = await parts_of(intruder).responder.answer_self(REPORT, AskReport())
         liar.answers("status", structs.replace(true, voter=VoterReport([leads], has_elections=True)))
         for query in ("grants", "grant_revoke", "grant_issue", "member", "key_rotate", "member_retire"):
             liar.answers(query, {"id": "", "policy_epoch": 99, "grants": []}, asked)
         issued = await command(mesh, "grant", "issue", "hub", SECRET.text, *READING, "--json")
         revoked = await command(mesh, "grant", "revoke", issued.document["id"])
         assert revoked.code == 0, revoked.error
-        assert bytes.fromhex(issued.document["id"]) in hub.session.runtime.book.policy.revoked
+        assert bytes.fromhex(issued.document["id"]) in parts_of(hub).trust.book.policy.revoked
         assert (await command(mesh, "key", "rotate", ">")).code == 0
         groups = (await command(mesh, "status", "--json")).document["groups"]
         assert [(row["leader"], row["voters"]) for row in groups] == [("hub", ["hub"])]
-        assert intruder.session.voter.log_status().leader == "hub"
+        assert parts_of(intruder).voter.log_status().leader == "hub"
         assert not asked
 
 
 async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         issued = await command(mesh, "grant", "issue", "hub", SECRET.text, *READING, "--json")
-        assert hub.session.voter.control is not None
-        old = hub.session.voter.control.policy_store.record.encode()
+        old = control_of(hub).policy_store.record.encode()
         claimed = GrantRevocation(issued.document["id"], 99)
         Liar(hub).answers("grant_revoke", {"change": claimed, "policy": old})
         done = await command(mesh, "grant", "revoke", issued.document["id"])
@@ -86,8 +86,7 @@ async def test_a_revocation_that_the_voters_did_not_sign_is_no_success(mesh: Loc
 async def test_a_name_in_use_is_refused_until_its_member_is_retired(mesh: LocalMesh, tmp_path: Path) -> None:
     async with mesh.node("hub") as hub:
         first = await join_as(mesh, "gate", tmp_path / "first")
-        assert hub.session.voter.control is not None
-        records = hub.session.voter.control.members
+        records = control_of(hub).members
         await until(lambda: records.by_name("gate"))
         for name in ("gate", "hub"):
             with pytest.raises(ConfigError, match=f"the name {name} belongs to"):
@@ -122,8 +121,8 @@ async def test_a_member_without_grants_holds_its_name_too(mesh: LocalMesh, tmp_p
         async with asyncio.timeout(WAIT_S), Node.open(state_dir=folder) as gate:
             done = await command(mesh, "grant", "issue", "gate", SECRET.text, *READING, "--json")
             assert done.code == 0, done.error
-            await until(lambda: gate.session.runtime.grants)
-        assert hub.session.runtime.directory.by_name("gate", frozenset()) is not None
+            await until(lambda: parts_of(gate).me.grants)
+        assert parts_of(hub).trust.directory.by_name("gate", frozenset()) is not None
 
 
 async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: LocalMesh) -> None:
@@ -137,9 +136,9 @@ async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: 
         await edge.share(PRESSURE).ready(WAIT_S)
         claims = [checkpoint(false, published=9000, offered=9000, sent_seq=7000), checkpoint(false)]
         await Liar(intruder).says(routes=claims, reads=[f"m {PRESSURE.address}"])
-        life = intruder.session.runtime.graph.incarnation
+        life = parts_of(intruder).me.graph.incarnation
         await until(
-            lambda: hub.session.runtime.directory.incarnation(intruder.session.runtime.identity.tag) == life
+            lambda: parts_of(hub).trust.directory.incarnation(parts_of(intruder).me.identity.tag) == life
         )
         await panel.read(PRESSURE).ready(WAIT_S)
         edge.graph.publish(PRESSURE, 1.0)
@@ -147,7 +146,7 @@ async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: 
         flow = await hub.audit_flow()
         assert [row.producer for row in flow.routes] == [edge.id]
         assert flow.unexplained == 0 and not flow.routes[0].dropped
-        heard = hub.session.runtime.directory.last(intruder.session.runtime.identity.tag)
+        heard = parts_of(hub).trust.directory.last(parts_of(intruder).me.identity.tag)
         assert heard is not None and not heard.routes
 
 
@@ -159,9 +158,9 @@ async def test_a_heartbeat_with_impossible_claims_is_refused_and_counted(
     mesh: LocalMesh, claim: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
-        before = sum(hub.session.runtime.refusals.rejected.values())
+        before = sum(parts_of(hub).records.refusals.rejected.values())
         await Liar(intruder).says(routes=[structs.replace(checkpoint(PRESSURE), **claim)])
-        await until(lambda: sum(hub.session.runtime.refusals.rejected.values()) > before)
+        await until(lambda: sum(parts_of(hub).records.refusals.rejected.values()) > before)
         assert not caplog.records
 
 
@@ -176,7 +175,7 @@ async def test_grants_are_listed_to_their_holder_and_to_administrators(mesh: Loc
         assert (
             await edge.query(EXPLAIN, AskExplain(route=PRESSURE.text, action="OWN"), node="hub")
         ).node == "edge"
-        assert hub.session.runtime.book.grants_of(edge.session.runtime.identity.tag)
+        assert parts_of(hub).trust.book.grants_of(parts_of(edge).me.identity.tag)
 
 
 async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
@@ -186,21 +185,21 @@ async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(PRESSURE).ready(WAIT_S)
         async with mesh.node("intruder") as intruder:
-            beats = intruder.session.heartbeats
-            victim = panel.session
+            beats = parts_of(intruder).presence.heartbeats
+            victim = parts_of(panel)
             claim = structs.replace(
-                intruder.session.heartbeats._compose(10**6, False), routes=[checkpoint(false)]
+                parts_of(intruder).presence.heartbeats._compose(10**6, False), routes=[checkpoint(false)]
             )
             heard: list[int] = []
-            true = victim.heartbeat_receiver.apply
-            tag = victim.runtime.identity.tag
+            true = victim.presence.receiver.apply
+            tag = victim.me.identity.tag
 
             def note(sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
                 true(sender, incarnation, heartbeat)
                 heard.append(heartbeat.counter)
 
-            monkeypatch.setattr(victim.heartbeat_receiver, "apply", note)
-            to = (victim.runtime.subjects.beat(intruder.session.runtime.identity.tag, tag),)
+            monkeypatch.setattr(victim.presence.receiver, "apply", note)
+            to = (victim.connection.subjects.beat(parts_of(intruder).me.identity.tag, tag),)
             beats._send(claim, to)
             await until(lambda: claim.counter in heard)
             await panel.read(PRESSURE).ready(WAIT_S)
@@ -224,8 +223,8 @@ async def test_a_question_with_fields_of_wrong_kinds_is_refused_and_counted(
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         for query, args in wrong.items():
             with pytest.raises(MeshfoldError):
-                await operator.session.requester.ask(
-                    hub.session.runtime.identity, raw_call(query), args, WAIT_S
+                await parts_of(operator).requester.ask(
+                    parts_of(hub).me.identity, raw_call(query), args, WAIT_S
                 )
-        assert hub.session.runtime.refusals.rejected["format"] >= 4
+        assert parts_of(hub).records.refusals.rejected["format"] >= 4
         assert not [record for record in caplog.records if record.levelname != "DEBUG"]

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import pytest
 from meshfold.core.errors import GrantDenied, MeshfoldError, NoQuorum, NotLeader, TransportTimeout
-from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.control_log import LOG_SUBMIT, Committed, LogCommand
 from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, GroupRow, StepDown
 from meshfold.mesh.rpc import voter_client as asking
@@ -35,12 +34,9 @@ def three(*answers: Answer, step_down: Any = None) -> tuple[VoterClient, list[in
 
     directory = SimpleNamespace(silent=lambda tag: False)
     voters = VoterClient(
-        cast(
-            Runtime,
-            SimpleNamespace(
-                voters=tuple(names), directory=directory, known_voters=SimpleNamespace(replicas=names)
-            ),
-        ),
+        cast(Any, None),
+        cast(Any, SimpleNamespace(voters=tuple(names), replicas=names)),
+        cast(Any, directory),
         cast(Requester, SimpleNamespace(ask=ask)),
         cast(Responder, None),
         cast(Any, SimpleNamespace(subscribed=True, ask=lambda: None)),

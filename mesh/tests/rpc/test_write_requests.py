@@ -35,6 +35,7 @@ from meshfold.mesh.rpc.write_client import OWNER_SHARE
 from meshfold.mesh.rpc.write_server import WriteServer
 from meshfold.ops.cli import app as cli
 from meshfold.security import Capability, Caveat, CaveatKind, Identity
+from node_parts import parts_of
 from open_broker import wide_open
 from waiting import until
 from writing_lamp import LAMP, WAIT_S, allow, writing
@@ -110,13 +111,13 @@ async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> 
     async with writing(mesh) as (edge, panel, _):
         # One that skips its own check: the login lets it through for nothing but the lamp, the owner for nothing at all.
         await edge.share(OPEN).ready(WAIT_S)
-        edge.session.runtime.book.set_policy(edge.session.runtime.book.policy)
-        real = edge.session.runtime.book.require
+        parts_of(edge).trust.book.set_policy(parts_of(edge).trust.book.policy)
+        real = parts_of(edge).trust.book.require
 
         def require(principal: bytes, action: Action, address: Address, what: str = "") -> Any:
             return real(principal, action, OPEN.addr)
 
-        edge.session.runtime.book.require = require  # type: ignore[method-assign]
+        parts_of(edge).trust.book.require = require  # type: ignore[method-assign]
         with pytest.raises(GrantDenied, match="WRITE_REQUEST"):
             await panel.request(LAMP.request, 1.0, timeout=WAIT_S)
         assert edge.graph.latest(LAMP.request) is None
@@ -124,7 +125,7 @@ async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> 
             "taken": 0,
             "refused": {"security.grant_denied": 1},
         }
-        assert edge.session.runtime.refusals.denials == 1
+        assert parts_of(edge).records.refusals.denials == 1
 
 
 async def test_a_budget_is_kept_by_the_owner(mesh: LocalMesh) -> None:
@@ -148,18 +149,18 @@ async def test_a_replayed_altered_or_misplaced_request_writes_nothing(mesh: Loca
             await panel.request(LAMP.request, 0.25, timeout=WAIT_S)
             await until(lambda: seen)
             (frame,) = seen
-            before = sum(edge.session.runtime.refusals.rejected.values())
+            before = sum(parts_of(edge).records.refusals.rejected.values())
             await hostile.publish(frame.subject, frame.data)
             altered = bytearray(frame.data)
             altered[-70] ^= 1
             await hostile.publish(frame.subject, bytes(altered))
             await hostile.publish(frame.subject.replace(LAMP.request.address, OPEN.address), frame.data)
             await hostile.publish(
-                edge.session.runtime.subjects.node("q", edge.session.runtime.identity.tag), frame.data
+                parts_of(edge).connection.subjects.node("q", parts_of(edge).me.identity.tag), frame.data
             )
             await hostile.publish(frame.subject, b"\x00")
-            await until(lambda: sum(edge.session.runtime.refusals.rejected.values()) == before + 5)
-            assert edge.session.runtime.refusals.rejected["replay"] >= 1
+            await until(lambda: sum(parts_of(edge).records.refusals.rejected.values()) == before + 5)
+            assert parts_of(edge).records.refusals.rejected["replay"] >= 1
             assert edge.graph.flow.published(LAMP.request) == 1
             assert edge.graph.flow.published(OPEN) == 0
             assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).state == "reported"
@@ -182,7 +183,7 @@ async def test_the_owner_has_its_part_of_the_time_that_is_left_when_it_is_found(
         monkeypatch.setattr(WriteServer, "take", noting)
         await edge.share(LAMP.request).close()
         # Until a heartbeat says that it is closed, and while it is, the writer goes on to look for an owner.
-        await until(lambda: panel.session.write_client._owners(LAMP.request) == [])
+        await until(lambda: parts_of(panel).write_client._owners(LAMP.request) == [])
         begun_s = time.monotonic()
         request = asyncio.ensure_future(panel.request(LAMP.request, 0.5, timeout=WAIT_S))
         await asyncio.sleep(0)
@@ -203,10 +204,10 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
         # One that skips its own check, as only an attacker does.
         monkeypatch.setattr("meshfold.mesh.rpc.write_client.TIME_NS_MAX", 2**70)
         monkeypatch.setattr("meshfold.mesh.rpc.write_client.TIME_NS_MIN", -(2**70))
-        before = edge.session.runtime.refusals.rejected["decode"]
+        before = parts_of(edge).records.refusals.rejected["decode"]
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)
-        assert edge.session.runtime.refusals.rejected["decode"] == before + 1
+        assert parts_of(edge).records.refusals.rejected["decode"] == before + 1
         assert edge.share(LAMP.request).counters["writes"] == {"taken": 0, "refused": {}}
         with edge.graph.observe(LAMP.request, lambda event: shadow.acknowledge(event, accepted=True)):
             assert (
@@ -226,9 +227,9 @@ async def test_a_fence_refuses_a_former_leader_and_whoever_brings_no_token(
             await allow(mesh, operator, "hub", OPEN.address)
             await until(
                 lambda: (
-                    hub.session.runtime.book.decide(
-                        hub.session.runtime.identity.tag, Action.WRITE_REQUEST, OPEN.addr
-                    ).allowed
+                    parts_of(hub)
+                    .trust.book.decide(parts_of(hub).me.identity.tag, Action.WRITE_REQUEST, OPEN.addr)
+                    .allowed
                 )
             )
         assert (await hub.request(OPEN, True, timeout=WAIT_S, token=old)).state == "taken"
@@ -251,9 +252,9 @@ async def test_a_token_that_the_writer_did_not_win_writes_nothing_and_locks_nobo
         await allow(mesh, operator, "panel", OPEN.address)
         await until(
             lambda: (
-                panel.session.runtime.book.decide(
-                    panel.session.runtime.identity.tag, Action.WRITE_REQUEST, OPEN.addr
-                ).allowed
+                parts_of(panel)
+                .trust.book.decide(parts_of(panel).me.identity.tag, Action.WRITE_REQUEST, OPEN.addr)
+                .allowed
             )
         )
         true = await led(panel, "valves")
@@ -325,12 +326,12 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         for owner in owners:
             await owner.share(shared).ready(WAIT_S)
         await allow(mesh, operator, "hub", shared.address)
-        await until(lambda: len(hub.session.write_client._owners(shared)) == 2)
+        await until(lambda: len(parts_of(hub).write_client._owners(shared)) == 2)
         await until(
             lambda: (
-                hub.session.runtime.book.decide(
-                    hub.session.runtime.identity.tag, Action.WRITE_REQUEST, shared.addr
-                ).allowed
+                parts_of(hub)
+                .trust.book.decide(parts_of(hub).me.identity.tag, Action.WRITE_REQUEST, shared.addr)
+                .allowed
             )
         )
         with pytest.raises(ConfigError, match="left, right"):
@@ -338,7 +339,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         answer = await hub.request(shared, True, timeout=WAIT_S, node="right")
         assert answer.owner == "right"
         assert [owner.graph.flow.published(shared) for owner in owners] == [0, 1]
-        assert sum(owners[0].session.runtime.refusals.rejected.values()) == 0
+        assert sum(parts_of(owners[0]).records.refusals.rejected.values()) == 0
 
 
 def test_the_command_asks_the_owner_and_prints_what_became_of_it(

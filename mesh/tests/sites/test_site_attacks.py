@@ -26,6 +26,7 @@ from meshfold.mesh.sites import link as link_module
 from meshfold.mesh.sites.messages import Ask
 from meshfold.mesh.sites.queries import SiteQueries
 from meshfold.security import Capability
+from node_parts import parts_of
 from storing import COUNTS, READING, collect, eventually, grant, store, values
 from waiting import WAIT_S
 
@@ -78,7 +79,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         assert await learned(receiving, events[0].id) == {"why"}
         assert await learned(sending, events[0].id) == set()
         with pytest.raises(KeyMissing):
-            sending.session.runtime.keyring.key_for("d", COUNTS.addr)
+            parts_of(sending).sealing.keyring.key_for("d", COUNTS.addr)
         bergen.grant("outsider", Capability(READING | Action.REPLAY_READ, COUNTS.address))
         async with bergen.node("outsider") as spy:
             assert await learned(spy, events[0].id) == set()
@@ -96,11 +97,11 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
             await eventually(lambda: len(events) == 2)
             assert values(got) == [SECRET]
 
-        runtime = receiving.session.runtime
-        (owning,) = (one for one in runtime.grants.values() if one.capabilities[0].actions is Action.OWN)
+        parts = parts_of(receiving)
+        (owning,) = (one for one in parts.me.grants.values() if one.capabilities[0].actions is Action.OWN)
         await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         await eventually(
-            lambda: not runtime.book.decide(runtime.identity.tag, Action.OWN, MIRROR.addr).allowed
+            lambda: not parts.trust.book.decide(parts.me.identity.tag, Action.OWN, MIRROR.addr).allowed
         )
         await store(edge, shared, [3])
         await eventually(lambda: sites.status(folder_of(bergen, oslo)).routes[0].refused)

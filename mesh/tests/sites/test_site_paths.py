@@ -42,6 +42,7 @@ from meshfold.mesh.sites.link import SUBJECTS_DENIED
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.voter.store.ledger import Ledger
+from node_parts import parts_of
 from separate_folders import founded
 from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
 from waiting import WAIT_S
@@ -195,7 +196,7 @@ async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
         assert oslo.context is not None
         sites.invite(oslo.context, "bergen", "nats://127.0.0.1:1", RULES)
         async with oslo.node("link-bergen") as link, oslo.node("operator") as operator:
-            book = link.session.runtime.book
+            book = parts_of(link).trust.book
             tag = bytes.fromhex(link.id)
             await eventually(lambda: sum(map(is_link_grant, book.grants_of(tag))) == 2)
             first, renewed = sorted(
@@ -205,7 +206,7 @@ async def test_the_grant_of_a_link_is_renewed_and_revoked_with_its_renewal(
             await operator.query(GRANT_REVOKE, RevokeGrant(first.hash.hex()), node="hub", timeout=WAIT_S)
             await eventually(lambda: not carries(book.grants_of(tag), COUNTS.address))
         async with oslo.node("link-bergen") as link:
-            assert not carries(link.session.runtime.book.grants_of(tag), COUNTS.address)
+            assert not carries(parts_of(link).trust.book.grants_of(tag), COUNTS.address)
 
 
 async def damage(broker: NatsTransport, how: str) -> None:
@@ -363,9 +364,9 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
         for published, arrived in zip(sent, got, strict=True):
             for field in ("id", "value", "time", "key"):
                 assert [getattr(one, field) for one in arrived] == [getattr(one, field) for one in published]
-        assert all(reader.session.runtime.refusals.rejected for reader in readers)
+        assert all(parts_of(reader).records.refusals.rejected for reader in readers)
         assert sites.status(folder_of(*meshes)).rejected
         files = [path.read_bytes() for mesh in meshes for path in mesh.state_dir.glob("server/**/*.blk")]
         known = b"".join((*files, *(one.data for some in seen for one in some)))
-        keys = [edge.session.runtime.keyring.key_for(one, BLOBS.addr)[0] for edge in edges for one in "md"]
+        keys = [parts_of(edge).sealing.keyring.key_for(one, BLOBS.addr)[0] for edge in edges for one in "md"]
         assert files and not any(secret in known for secret in (MARKER, *keys))

@@ -59,6 +59,7 @@ from meshfold.mesh.store.writer import CONFIRM_S
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.ops.lookup.traces import find_spans
 from meshfold.security.recipient import Recipient
+from node_parts import parts_of
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, restart_server, store, values
 from waiting import WAIT_S
 
@@ -82,7 +83,7 @@ async def test_events_cross_both_ways_unchanged_and_wait_while_a_site_is_away(
         folder = folder_of(oslo, bergen)
         async with end(oslo, bergen) as link:
             with pytest.raises(KeyMissing):
-                link.session.runtime.keyring.key_for("d", PRIVATE.addr, link.session.runtime.clock.now_ms())
+                parts_of(link).sealing.keyring.key_for("d", PRIVATE.addr, parts_of(link).me.clock.now_ms())
             async with end(bergen, oslo):
                 await shared.reached("replicated", WAIT_S)
                 got = await arrivals(bergen, 100, name="billing")
@@ -127,9 +128,9 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         await store(edge, latest, [1, 2], key="a")
         await store(edge, latest, [3], key="b")
         await operator.query(KEY_ROTATE, RotateKey(BLOBS.address), node="hub", timeout=WAIT_S)
-        runtime = edge.session.runtime
+        parts = parts_of(edge)
         await eventually(
-            lambda: any(runtime.keyring.epochs.vector(BLOBS.addr.tokens, runtime.clock.now_ms()))
+            lambda: any(parts.sealing.keyring.epochs.vector(BLOBS.addr.tokens, parts.me.clock.now_ms()))
         )
         async with end(oslo, bergen), end(bergen, oslo), bergen.node("panel") as panel:
             assert values(await arrivals(bergen, 2, BLOBS)) == blobs
@@ -156,7 +157,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         return {row.route: getattr(row, field) for row in sites.status(folder_of(oslo, bergen)).routes}
 
     async def has_only_snapshots() -> bool:
-        async with edge.session.durable.log.follow([state]) as follower:
+        async with parts_of(edge).durable.log.follow([state]) as follower:
             return {one.schema_id async for one in follower.backlog()} == {SNAPSHOT_SCHEMA}
 
     monkeypatch.setattr(Collector, "close", note_and_close)
@@ -213,13 +214,15 @@ async def test_a_revoked_grant_also_stops_what_waits_in_the_journal(tmp_path: Pa
         await meet(oslo, bergen)
         await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
         await eventually(lambda: any(row.backlog for row in sites.status(folder_of(oslo, bergen)).routes))
-        runtime = link.session.runtime
-        (held,) = (one for one in runtime.grants.values() if one.capabilities[0].pattern == COUNTS.address)
+        parts = parts_of(link)
+        (held,) = (one for one in parts.me.grants.values() if one.capabilities[0].pattern == COUNTS.address)
         async with oslo.node("operator") as operator:
             await operator.query(GRANT_REVOKE, RevokeGrant(held.hash.hex()), node="hub", timeout=WAIT_S)
-        await eventually(lambda: not carries(runtime.book.grants_of(runtime.identity.tag), COUNTS.address))
         await eventually(
-            lambda: any(runtime.keyring.epochs.vector(COUNTS.addr.tokens, runtime.clock.now_ms()))
+            lambda: not carries(parts.trust.book.grants_of(parts.me.identity.tag), COUNTS.address)
+        )
+        await eventually(
+            lambda: any(parts.sealing.keyring.epochs.vector(COUNTS.addr.tokens, parts.me.clock.now_ms()))
         )
         await store(edge, edge.share(BLOBS, contract="at_least_once"), [b"allowed"])
         async with end(bergen, oslo):
@@ -277,7 +280,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
         forged = [Parcel(1, one, real.frames) for one in flips(real.voucher)]
         forged += [Parcel(1, real.voucher, one) for one in flips(real.frames)]
         async with bergen.node("link-oslo") as link:
-            log = link.session.durable.log
+            log = parts_of(link).durable.log
             mirror = mirror_of(COUNTS.addr, "oslo")
             card = folder.read().ours.fingerprint
             await log.declare(mirror, "at_least_once", Retention())
@@ -388,18 +391,18 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         await store(edge, shared, [1, 2], key="a")
         await shared.reached("replicated", WAIT_S)
         assert sorted(values(await arrivals(bergen, 2))) == [1, 2]
-        assert {path[2] for _, path, _ in sending.session.runtime.keyring.held()} == {"link-bergen"}
+        assert {path[2] for _, path, _ in parts_of(sending).sealing.keyring.held()} == {"link-bergen"}
         on_disk = b"".join(path.read_bytes() for path in oslo.state_dir.parent.glob("*/links/*/*"))
-        assert not any(edge.session.runtime.keyring.key_for(one, COUNTS.addr)[0] in on_disk for one in "md")
+        assert not any(parts_of(edge).sealing.keyring.key_for(one, COUNTS.addr)[0] in on_disk for one in "md")
         with pytest.raises(WiringError, match="no route"):
             await sending.query(
                 GRAPH, AskGraph("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
             )
 
         settings = folder_of(oslo, bergen).read()
-        vouchers = Vouchers(sending.session.voter_client)
+        vouchers = Vouchers(parts_of(sending).voter_client)
         theirs = settings.their_voters
-        keys = sending.session.runtime.keys
+        keys = parts_of(sending).me.keys
         producer = bytes.fromhex(edge.id)
         for query in (
             Vouch(Recipient.sign(bytes(32), keys.wrap_pub, "oslo"), COUNTS.address, producer),
@@ -419,7 +422,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             await grant(bergen, operator, "outsider", Action.META_READ, mirror)
             other = OpenVoucher(mirror_of(COUNTS.addr, "bodo").address, voucher, True)
             with pytest.raises(FrameRejected, match="unwrap"):
-                await Vouchers(operator.session.voter_client).open(other)
+                await Vouchers(parts_of(operator).voter_client).open(other)
         async with bergen.node("outsider") as outsider:
             events = collect(outsider)
             outsider.read(COUNTS, site="oslo")
@@ -429,7 +432,9 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             assert link is not None and sorted(row.metadata for row in link.routes) == [False, True]
             for node in (outsider, receiving):
                 with pytest.raises(GrantDenied):
-                    await Vouchers(node.session.voter_client).open(OpenVoucher(mirror.address, voucher, True))
+                    await Vouchers(parts_of(node).voter_client).open(
+                        OpenVoucher(mirror.address, voucher, True)
+                    )
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
 from meshfold.mesh.store import Origin, Position, Retention, Sections
 from meshfold.security import Capability
+from node_parts import parts_of
 from storing import BLOBS, COUNTS, collect, eventually, grant, read_all, store, values
 from waiting import WAIT_S
 
@@ -129,7 +130,7 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
                     old.graph.publish(COUNTS, 4, key="a")
                     batch = tap.drain()
                     assert batch is not None
-                    await old.session.durable.log.append(COUNTS, batch, token=token)
+                    await parts_of(old).durable.log.append(COUNTS, batch, token=token)
             await store(new, fresh, [5], "c")
         await eventually(lambda: 5 in values(seen))
         assert values(seen) == [1, 1, 2, 5]
@@ -143,7 +144,7 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
 async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: LocalMesh) -> None:
     origin = Origin.logical(b"job", bytes(8))
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        log = edge.session.durable.log
+        log = parts_of(edge).durable.log
         position = Position()
         for r in (COUNTS, BLOBS):
             await log.declare(r, "effectively_once", Retention())
@@ -179,7 +180,7 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
 @pytest.mark.slow
 async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        log = edge.session.durable.log
+        log = parts_of(edge).durable.log
         tap = edge.graph.links.tap(COUNTS)
         await log.declare(COUNTS, "at_least_once", Retention())
         for number in range(300):
@@ -229,14 +230,14 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
         mesh.node("link-oslo") as link,
     ):
         shared = edge.share(COUNTS, contract="at_least_once")
-        producer = edge.session.runtime.identity
+        producer = parts_of(edge).me.identity
         await store(edge, shared, [1])
         query = Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated")
         for reader in (blind, hub):
-            await reader.session.requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
+            await parts_of(reader).requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
         with pytest.raises(TransportTimeout):
             await shared.reached("replicated", 0.05)
-        await link.session.requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
+        await parts_of(link).requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
         await shared.reached("replicated", WAIT_S)
 
 

@@ -35,6 +35,7 @@ from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.transport.broker import server as embedded
 from meshfold.mesh.voter.store import keeper, scrubber
 from meshfold.ops.cli.store_check import inspect_store, judge_store
+from node_parts import parts_of
 from open_broker import wide_open
 from plain_server import PlainServer
 from store_faults import MIB, api, confirmed, state_of, stream_shrinks
@@ -112,7 +113,7 @@ async def test_an_entry_lost_in_the_middle_is_a_gap_until_its_producer_returns(m
             for number in range(3):
                 await store(edge, shared, [number])
             await confirmed(shared)
-        second = await api(hub, "MSG.GET", seq=2, next_by_subj=hub.session.runtime.subjects.every("s"))
+        second = await api(hub, "MSG.GET", seq=2, next_by_subj=parts_of(hub).connection.subjects.every("s"))
         await api(hub, "MSG.DELETE", seq=second["message"]["seq"])
         seen = collect(hub)
         reader = hub.read(COUNTS, name="billing")
@@ -224,12 +225,12 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     monkeypatch.setattr("meshfold.mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
         own = route("hub", "line", "own", schema=Schema.int())
-        log = hub.session.durable.log
+        log = parts_of(hub).durable.log
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
         monkeypatch.setattr(log, "declare", lambda *_: asyncio.Event().wait())
         restart_server(mesh, lambda _: None)
         await eventually(lambda: log.jetstream.reconnected_at)
-        log.jetstream.reconnected_at = hub.session.loop.time() - 2 * WAIT_S
+        log.jetstream.reconnected_at = parts_of(hub).scope.loop.time() - 2 * WAIT_S
         await store(hub, shared, [1])
 
 
@@ -279,7 +280,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
             shared = spare.share(COUNTS, contract="at_least_once")
-            log = spare.session.durable.log
+            log = parts_of(spare).durable.log
             await store(spare, shared, [1, 2])
             await confirmed(shared)
             await shared.close()
@@ -287,14 +288,14 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             tap = spare.graph.links.tap(COUNTS)
             spare.graph.publish(COUNTS, 3)
             batch = tap.drain()
-            runtime = spare.session.runtime
+            parts = parts_of(spare)
             assert batch is not None
-            entry = pack(log.seal(COUNTS, batch, runtime.clock.stamp(), Envelope()))
+            entry = pack(log.seal(COUNTS, batch, parts.me.clock.stamp(), Envelope()))
         await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)
-        subject = runtime.subjects.route("s", COUNTS.addr)
-        label = Label(runtime.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
+        subject = parts.connection.subjects.route("s", COUNTS.addr)
+        label = Label(parts.me.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
         await broker.connect()
         await broker.request(
             subject,
@@ -306,7 +307,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         async with mesh.node("reader") as reader:
             seen = collect(reader)
             reader.read(COUNTS, since="first")
-            await eventually(lambda: reader.session.runtime.refusals.rejected["role"])
+            await eventually(lambda: parts_of(reader).records.refusals.rejected["role"])
             assert values(seen) == [1, 2]
 
 
@@ -314,10 +315,10 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 async def test_reading_across_a_key_rotation_names_the_grant_and_goes_on_with_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         shared = edge.share(COUNTS, contract="at_least_once")
-        runtime = edge.session.runtime
+        parts = parts_of(edge)
         await store(edge, shared, [1])
         await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
-        await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+        await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
         await store(edge, shared, [2])
         async with mesh.node("reader") as reader:
             seen = collect(reader)
@@ -332,9 +333,9 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
     r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         shared = edge.share(r, contract="at_least_once")
-        runtime = edge.session.runtime
+        parts = parts_of(edge)
         await store(edge, shared, [1])
-        epoch = runtime.keyring.epochs.vector(r.addr.tokens, runtime.clock.now_ms())[-1]
+        epoch = parts.sealing.keyring.epochs.vector(r.addr.tokens, parts.me.clock.now_ms())[-1]
         assert epoch == 1
         await operator.query(KEY_SHRED, ShredKey(r.address, epoch=epoch), node="hub", timeout=WAIT_S)
         await store(edge, shared, [2])
@@ -350,19 +351,23 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
 async def test_a_member_can_neither_command_the_store_nor_change_another_route(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("liar") as liar:
         shared = edge.share(COUNTS, contract="at_least_once")
-        runtime = liar.session.runtime
+        parts = parts_of(liar)
         await store(edge, shared, [1])
         await confirmed(shared)
         info = await api(hub, "INFO")
-        victim = runtime.subjects.route("s", COUNTS.addr)
+        victim = parts.connection.subjects.route("s", COUNTS.addr)
         own = victim.replace(".edge.", ".liar.")
         delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
-        entries = liar.session.durable.log.entries([COUNTS])
+        entries = parts_of(liar).durable.log.entries([COUNTS])
         original = await entries.next()
         # A request to itself would open the reply subject for a login with `allow_responses`.
-        await liar.transport.publish(runtime.subjects.node("q", runtime.identity.tag), b"", reply=delete)
+        await liar.transport.publish(
+            parts.connection.subjects.node("q", parts.me.identity.tag), b"", reply=delete
+        )
         await liar.transport.barrier()
-        await liar.transport.publish(delete, b"", reply=f"{runtime.subjects.inbox(runtime.identity.tag)}.x")
+        await liar.transport.publish(
+            delete, b"", reply=f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.x"
+        )
         for headers in (
             {},
             {"Nats-Rollup": "all"},
@@ -379,7 +384,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             await broker.request(victim, data, timeout_s=WAIT_S, headers=original.headers)
         await broker.close()
         assert values(await read_all(mesh, since="last")) == [1]
-        await eventually(lambda: hub.session.runtime.refusals.rejected["header"] >= 12)
+        await eventually(lambda: parts_of(hub).records.refusals.rejected["header"] >= 12)
         await stream_shrinks(hub, "messages", info["state"]["messages"])
         await store(edge, shared, [2])
         assert values(await read_all(mesh)) == [1, 2]
@@ -390,7 +395,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             await liar.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
-                await outsider.session.durable.log.entries([COUNTS]).next()
+                await parts_of(outsider).durable.log.entries([COUNTS]).next()
 
 
 @pytest.mark.slow
@@ -455,8 +460,8 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
             await shared.reached("durable", WAIT_S)
             await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
             async with mesh.node("reader") as reader:
-                runtime = reader.session.runtime
-                await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+                parts = parts_of(reader)
+                await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
             async with mesh.node("reader") as reader:
                 bridge = reader.read(COUNTS, contract="latest")
                 await eventually(lambda: bridge.state == "ready" and shared.counters["outbox_bytes"] < MIB)
@@ -579,19 +584,19 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
 @pytest.mark.slow
 async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        runtime = edge.session.runtime
-        log = edge.session.durable.log
+        parts = parts_of(edge)
+        log = parts_of(edge).durable.log
         declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
-        subject = runtime.subjects.route("s", BLOBS.addr)
+        subject = parts.connection.subjects.route("s", BLOBS.addr)
         transport: Any = edge.transport
         # The server replaces the last two bytes with the true size, which so becomes part of an unfinished line.
         ends = ("Pad: ", "Pad", f"Nats-Expected-Stream: {declared.stream}\r\n Nats-Expected-Stream: ")
         for number, end in enumerate(ends, 1):
-            label = Label(runtime.identity.tag, 1, number, 1, bytes(32)).encode(declared.ticket, subject, 1)
+            label = Label(parts.me.identity.tag, 1, number, 1, bytes(32)).encode(declared.ticket, subject, 1)
             block = f"NATS/1.0\r\n{LABEL_HEADER}: {label}\r\nNats-Msg-Size: 1\r\n{end}\r\n"
             command = f"HPUB {subject} {len(block)} {len(block) + 900_000}\r\n{block}{'x' * 900_000}\r\n"
             transport._checked(subject, b"", "", None).client._write(command.encode())
-        rejected = hub.session.runtime.refusals.rejected
+        rejected = parts_of(hub).records.refusals.rejected
         counted = 0
         async with asyncio.timeout(WAIT_S):
             while counted + rejected["header"] < len(ends):
@@ -613,7 +618,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
     asking = asyncio.Event()
     monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.05)
     async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
-        monkeypatch.setattr(edge.session.durable.log, "declare", declare)
+        monkeypatch.setattr(parts_of(edge).durable.log, "declare", declare)
         shared = edge.share(COUNTS, contract="at_least_once")
         await asking.wait()
         await shared.close()
@@ -659,7 +664,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
         for number in range(6):
             await store(edge, shared, [number])
         monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
-        async with hub.session.durable.log.follow([COUNTS]) as follower, asyncio.timeout(WAIT_S):
+        async with parts_of(hub).durable.log.follow([COUNTS]) as follower, asyncio.timeout(WAIT_S):
             await follower.entries.open()
             await eventually(lambda: vars(follower.entries)["_consumer"].broken)
             assert [(await follower.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
@@ -678,7 +683,9 @@ async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mes
             os.killpg(pid, signal.SIGKILL)
 
         with pytest.raises(TransportTimeout):
-            await asyncio.wait_for(hub.session.durable.log.jetstream.receive(kill, "", object, 3600), WAIT_S)
+            await asyncio.wait_for(
+                parts_of(hub).durable.log.jetstream.receive(kill, "", object, 3600), WAIT_S
+            )
         mesh.restart_server()
         await eventually(lambda: hub.transport.connected)
         seen = collect(hub)
@@ -725,9 +732,9 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
             seen = collect(hub)
             hub.read(COUNTS, since="first")
             await store(edge, edge.share(COUNTS, contract="at_least_once"), [1])
-        await eventually(lambda: seen and hub.session.runtime.directory.silent(seen[0].producer))
+        await eventually(lambda: seen and parts_of(hub).trust.directory.silent(seen[0].producer))
         for clean in (True, False):
-            hub.session.bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
+            parts_of(hub).bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
             (row,) = (await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")).flow
             assert bool(row.unknown_tail) != clean
 

@@ -28,6 +28,7 @@ from meshfold.mesh.voter.store import keeper, ledger
 from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
 from meshfold.mesh.voter.store.store_times import StoreTimes
 from meshfold.mesh.voter.store.stream import Stream
+from node_parts import parts_of
 from open_broker import wide_open
 from store_faults import MIB, api, confirmed, state_of, stream_shrinks
 from storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
@@ -93,7 +94,7 @@ async def test_long_subjects_cost_neither_the_voter_nor_a_reader_its_connection(
         shared = edge.share(COUNTS, contract="at_least_once")
         await store(edge, shared, [1])
         await confirmed(shared)
-        root = edge.session.runtime.subjects.root
+        root = parts_of(edge).connection.subjects.root
     await send_burst(
         mesh,
         lambda number: f"{root}.{subject}".format(number=number, long=LONG, address=COUNTS.address),
@@ -113,11 +114,11 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await api(hub, "UPDATE", **(await api(hub, "INFO"))["config"] | {"max_bytes": MIB})
-        prefix = hub.session.runtime.subjects.route("s", COUNTS.addr).replace(".edge.", ".gate.")
+        prefix = parts_of(hub).connection.subjects.route("s", COUNTS.addr).replace(".edge.", ".gate.")
     await send_burst(mesh, lambda number: f"{prefix}{number}", 20_000)
     async with mesh.node("hub") as hub:
         await stream_shrinks(hub, "messages", 0)
-        assert hub.session.runtime.refusals.rejected["header"] <= 4 * WINDOW_MESSAGES
+        assert parts_of(hub).records.refusals.rejected["header"] <= 4 * WINDOW_MESSAGES
         async with mesh.node("edge") as edge:
             shared = edge.share(COUNTS, contract="at_least_once")
             await store(edge, shared, [1])
@@ -130,7 +131,7 @@ async def test_a_running_voter_removes_a_burst_with_wildcards_and_keeps_the_entr
         await store(edge, shared, [1])
         await confirmed(shared)
         messages = (await api(hub, "INFO"))["state"]["messages"]
-        subjects = hub.session.runtime.subjects
+        subjects = parts_of(hub).connection.subjects
         own = subjects.route("s", COUNTS.addr)
         wildcards = (subjects.route_any_site("s", COUNTS.addr), subjects.every("s"))
         for subject in (own, *wildcards, f"{own}.a.b.c", f"{own}\xff\x01"):
@@ -157,11 +158,11 @@ async def test_routes_are_checked_in_turn_until_a_loss_is_found(
     monkeypatch.setattr(ledger, "CHECKED_MAX", 1)
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            await edge.session.durable.log.declare(BLOBS, "at_least_once", Retention())
+            await parts_of(edge).durable.log.declare(BLOBS, "at_least_once", Retention())
             shared = edge.share(COUNTS, contract="at_least_once")
             await store(edge, shared, [1])
             await confirmed(shared)
-        await api(hub, "PURGE", filter=hub.session.runtime.subjects.route("s", COUNTS.addr))
+        await api(hub, "PURGE", filter=parts_of(hub).connection.subjects.route("s", COUNTS.addr))
         await loss_is_noticed(hub)
 
 
@@ -176,14 +177,16 @@ class Contractor:
 
     def __init__(self, mesh: LocalMesh, node: Node, ticket: bytes) -> None:
         self._mesh = mesh
-        self._tag = node.session.runtime.identity.tag
-        self._subjects = node.session.runtime.subjects
+        self._tag = parts_of(node).me.identity.tag
+        self._subjects = parts_of(node).connection.subjects
         self._ticket = ticket
         self._numbers = itertools.count(1)
 
     @classmethod
     async def declare(cls, mesh: LocalMesh, node: Node) -> Contractor:
-        declared = await node.session.durable.log.declare(COUNTS, "at_least_once", Retention(size_bytes=MIB))
+        declared = await parts_of(node).durable.log.declare(
+            COUNTS, "at_least_once", Retention(size_bytes=MIB)
+        )
         return cls(mesh, node, declared.ticket)
 
     async def send_junk(self) -> None:

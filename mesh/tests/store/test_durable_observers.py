@@ -13,6 +13,7 @@ from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Bridge, Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.store import committer, history, outgoing, stalls
+from node_parts import parts_of
 from storing import COUNTS, collect, eventually, read_all, store, values
 from waiting import WAIT_S
 
@@ -35,7 +36,7 @@ async def stored(edge: Node, numbers: range) -> Bridge:
 
 
 def problems(node: Node) -> str:
-    return "\n".join(node.session.runtime.problems.lines())
+    return "\n".join(parts_of(node).records.problems.lines())
 
 
 def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:
@@ -370,7 +371,7 @@ async def test_a_bridge_that_opens_again_repeats_nothing_while_another_reader_ho
         await eventually(lambda: len(seen) == 3)
         await bridge.close()
         reader.read(COUNTS, contract="effectively_once", name="billing")
-        await eventually(lambda: len(reader.session.durable.committer.inputs) == 2)
+        await eventually(lambda: len(parts_of(reader).durable.committer.inputs) == 2)
         may_return.set()
         await store(edge, shared, range(3, 6))
         await eventually(lambda: 5 in seen)

@@ -21,6 +21,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
+from node_parts import parts_of
 from plain_server import PlainServer
 from waiting import until
 
@@ -37,7 +38,7 @@ class Store:
         self.edge = edge
         self.thief = thief
         self.rng = random.Random()
-        self.subject = hub.session.runtime.subjects.route("d", SECRET.addr)
+        self.subject = parts_of(hub).connection.subjects.route("d", SECRET.addr)
         self.kept: list[Any] = []
 
     @property
@@ -47,7 +48,7 @@ class Store:
 
     def rejected(self) -> dict[str, int]:
         """Refusals by reason."""
-        return dict(self.hub.session.runtime.refusals.rejected)
+        return dict(parts_of(self.hub).records.refusals.rejected)
 
     async def api(self, subject: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         """Ask the store; raises what it answers as an error."""
@@ -130,7 +131,7 @@ async def test_a_stored_frame_that_the_store_sends_again_is_refused(mesh: LocalM
 @pytest.mark.covers("HW37")
 async def test_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, tmp_path: Path) -> None:
     async with storing(mesh, tmp_path) as store:
-        inbox = store.hub.session.runtime.subjects.inbox(store.hub.session.runtime.identity.tag)
+        inbox = parts_of(store.hub).connection.subjects.inbox(parts_of(store.hub).me.identity.tag)
         delivered = store.delivered
         for number in range(VARIANTS):
             reply = store.rng.choice(
@@ -153,7 +154,7 @@ async def test_acknowledgement_subjects_of_both_forms_are_reply_subjects(
         await store.keep()
         await store.say(2)
         seen: list[Message] = []
-        subscription = await store.hub.session.runtime.transport.subscribe(store.subject, seen.append)
+        subscription = await parts_of(store.hub).connection.transport.subscribe(store.subject, seen.append)
         before = store.rejected()
         delivered = store.delivered
         for name in ("one", "two"):
@@ -164,9 +165,9 @@ async def test_acknowledgement_subjects_of_both_forms_are_reply_subjects(
         await until(lambda: sum(one.reply.startswith("$JS.ACK.") for one in seen) >= 4)
         assert max(len(one.reply.split(".")) for one in seen) >= 11, "the server's new form"
         # A client of the server may not name such a subject itself: what others could is given to the reader by hand.
-        transport: Any = store.hub.session.runtime.transport
+        transport: Any = parts_of(store.hub).connection.transport
         client = transport._connection.client
-        read = store.hub.session.runtime.subjects.route_any_site("d", SECRET.addr)
+        read = parts_of(store.hub).connection.subjects.route_any_site("d", SECRET.addr)
         sid = next(sid for sid, one in client._subscribers.items() if one.subject == read)
         for number in range(VARIANTS):
             fields = [str(store.rng.choice((number, 2**64, "x", "-1"))) for _ in range(6)]
@@ -187,10 +188,10 @@ async def test_a_message_id_that_another_used_first_holds_no_frame_back(
     async with storing(mesh, tmp_path) as store:
         await store.keep(duplicate_window=120_000_000_000)
         seen: list[Message] = []
-        subscription = await store.hub.session.runtime.transport.subscribe(store.subject, seen.append)
+        subscription = await parts_of(store.hub).connection.transport.subscribe(store.subject, seen.append)
         await store.say(1)
-        identity = store.edge.session.runtime.identity.tag.hex()
-        life = store.edge.session.runtime.graph.incarnation.hex()
+        identity = parts_of(store.edge).me.identity.tag.hex()
+        life = parts_of(store.edge).me.graph.incarnation.hex()
         before = store.rejected()
         for number in range(VARIANTS):
             guess = store.rng.choice(
@@ -244,7 +245,7 @@ async def test_a_place_in_a_queue_group_takes_no_event_from_a_reader(mesh: Local
         async def steal(message: Any) -> None:
             stolen.append(message.data)
 
-        for group in ("mf", "hub", "meshfold", "workers", store.hub.session.runtime.identity.tag.hex()):
+        for group in ("mf", "hub", "meshfold", "workers", parts_of(store.hub).me.identity.tag.hex()):
             await store.thief.subscribe(store.subject, queue=group, cb=steal)
         await store.thief.flush()
         delivered = store.delivered

@@ -14,6 +14,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.security import Capability, Caveat, CaveatKind
+from node_parts import parts_of
 from storing import COUNTS, READING, collect, eventually, grant, store, values
 from waiting import WAIT_S
 
@@ -29,9 +30,9 @@ async def grant_outsider(mesh: LocalMesh, operator: Node, *capabilities: Capabil
 
 async def rotate(operator: Node, producer: Node) -> None:
     """Rotate the root key, and wait until the producer uses the new one."""
-    runtime = producer.session.runtime
+    parts = parts_of(producer)
     await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
-    await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+    await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
 
 
 async def test_a_reader_of_one_route_that_may_replay_all_reads_across_a_rotation(mesh: LocalMesh) -> None:

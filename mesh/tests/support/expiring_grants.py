@@ -5,21 +5,10 @@ from __future__ import annotations
 from meshfold.mesh import Node
 from meshfold.mesh.member.enrolment import MemberFolder, identity_of
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.grant_expiry import ENDED
-from meshfold.mesh.voter.voter_services import VoterServices
 from meshfold.security import Grant
+from node_parts import control_of
 from waiting import until
-
-
-def services_of(voter: Node) -> VoterServices:
-    assert voter.session.voter.services is not None
-    return voter.session.voter.services
-
-
-def control_of(voter: Node) -> Control:
-    assert voter.session.voter.control is not None
-    return voter.session.voter.control
 
 
 def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:

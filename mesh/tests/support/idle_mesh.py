@@ -15,12 +15,14 @@ from meshfold.core.ports import Message
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.enrolment import AuthorityFolder, Enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import capabilities_for
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.node.session import Session
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.security import NodeKeys
 from meshfold.security.issuer import Issuer
 from meshfold.security.policy_keeper import HEARTBEAT_MS
+from node_parts import parts_of
 from sim_broker import EVERYTHING, SimBroker, SimTransport
 
 __all__ = ("simulate",)
@@ -51,7 +53,7 @@ class _Metered(SimTransport):
 async def _member(name: str, hub: Session, like: Enrolment, issuer: Issuer) -> Session:
     """A member with an identity, a grant and its keys, none of which is on disk."""
     keys = NodeKeys.generate()
-    now_ms = hub.runtime.clock.now_ms()
+    now_ms = hub.me.clock.now_ms()
     control = hub.voter.control
     assert control is not None
     identity = issuer.issue_identity(
@@ -72,12 +74,14 @@ async def _member(name: str, hub: Session, like: Enrolment, issuer: Issuer) -> S
     )
     enrolment = replace(like, keys=keys, identity=identity, grants=(grant,))
     graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
-    member = Session(name, hub.runtime.context, enrolment, graph, TelemetrySettings(), fail=print)
-    member.runtime.policy.restore(control.policy_store.record.encode(), 0)
+    member = Session(name, hub.me.context, enrolment, graph, TelemetrySettings(), fail=print)
+    member.trust.policy.restore(control.policy_store.record.encode(), 0)
     member.policy_sync.install(control.policy_store.packet_for(identity, [grant]))
-    await member.runtime.transport.connect()
-    await member.runtime.transport.subscribe(hub.runtime.subjects.every("p"), member.policy_sync._on_policy)
-    await member.heartbeat_receiver.start()
+    await member.connection.transport.connect()
+    await member.connection.transport.subscribe(
+        hub.connection.subjects.every("p"), member.policy_sync._on_policy
+    )
+    await member.presence.receiver.start()
     return member
 
 
@@ -90,24 +94,24 @@ async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, flo
     clock.advance(time.time() + 1)
     clients: list[_Metered] = []
 
-    def transport(name: str, *_: object) -> _Metered:
-        clients.append(_Metered(broker, name, EVERYTHING, f"_MF.{name}"))
+    def transport(me: ThisNode, *_: object) -> _Metered:
+        clients.append(_Metered(broker, me.name, EVERYTHING, f"_MF.{me.name}"))
         return clients[-1]
 
     with (
-        patch.multiple(
-            "meshfold.mesh.member.runtime", _create_transport=transport, SystemClock=lambda: clock
-        ),
+        patch("meshfold.mesh.member.connection._create_transport", transport),
+        patch("meshfold.mesh.member.this_node.SystemClock", lambda: clock),
         # What runs by the real clock would count more often the slower this machine is.
         patch("meshfold.mesh.presence.heartbeats.HEARTBEAT_S", DAY_MS),
         patch("meshfold.mesh.voter.key_handlers.HEARTBEAT_MS", DAY_MS),
     ):
         async with mesh.node("hub") as hub:
-            nodes = [hub.session]
-            control = hub.session.voter.control
+            nodes = [parts_of(hub)]
+            control = parts_of(hub).voter.control
             assert control is not None
             nodes += [
-                await _member(f"n{number}", hub.session, hub._enrolment, issuer) for number in range(1, count)
+                await _member(f"n{number}", parts_of(hub), hub._enrolment, issuer)
+                for number in range(1, count)
             ]
             for beat in range(-3, int(seconds / HEARTBEAT_S)):
                 for node, client in zip(nodes, clients, strict=True):
@@ -115,9 +119,9 @@ async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, flo
                         client.received_bytes = 0
                         client.cpu_s = 0.0
                     begun_s = time.thread_time()
-                    await node.heartbeats.beat()
+                    await node.presence.heartbeats.beat()
                     # For the voter, this is mostly the time of the broker.
-                    client.cpu_s += 0 if node is hub.session else time.thread_time() - begun_s
+                    client.cpu_s += 0 if node is parts_of(hub) else time.thread_time() - begun_s
                 if beat * HEARTBEAT_S * 1000 % HEARTBEAT_MS == 0:
                     await control.policy_store.publish()
                 await broker.settle()
@@ -125,8 +129,8 @@ async def simulate(mesh: LocalMesh, count: int, seconds: float) -> dict[str, flo
             return {
                 "bytes_per_node_s": sum(one.received_bytes for one in clients) / seconds / count,
                 "alive": sum(member.alive for member in hub.members()) + 1,
-                "hear_the_voter": sum(len(node.runtime.directory.present()) for node in nodes[1:]),
-                "rejected": sum(node.runtime.refusals.rejected.total() for node in nodes),
+                "hear_the_voter": sum(len(node.trust.directory.present()) for node in nodes[1:]),
+                "rejected": sum(node.records.refusals.rejected.total() for node in nodes),
                 "voter_bytes_s": clients[0].received_bytes / seconds,
                 "voter_cores": clients[0].cpu_s / seconds,
                 "cores": sum(one.cpu_s for one in clients) / seconds,

@@ -13,6 +13,7 @@ from meshfold.core import Route
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
+from node_parts import parts_of
 from raw_calls import raw_call
 
 __all__ = ("WAIT_S", "Done", "Liar", "checkpoint", "command")
@@ -53,18 +54,18 @@ class Liar:
     """Makes a running node lie."""
 
     def __init__(self, node: Node) -> None:
-        self._session = node.session
+        self._session = parts_of(node)
 
     async def says(self, **fields: Any) -> None:
         """Say this in each heartbeat from now on, and send one."""
-        true = self._session.heartbeats._compose
+        true = self._session.presence.heartbeats._compose
 
         def compose(counter: int, closing: bool) -> Heartbeat:
             return msgspec.structs.replace(true(counter, closing), **fields)
 
-        vars(self._session.heartbeats)["_compose"] = compose
-        self._session.heartbeats._streams.clear()
-        await self._session.heartbeats.beat()
+        vars(self._session.presence.heartbeats)["_compose"] = compose
+        self._session.presence.heartbeats._streams.clear()
+        await self._session.presence.heartbeats.beat()
 
     def answers(self, query: str, document: object, asked: list[str] | None = None) -> None:
         """Answer a question with this document, and note in `asked` that it came."""

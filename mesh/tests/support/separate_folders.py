@@ -19,6 +19,7 @@ from meshfold.mesh.member.enrolment.local_enrolment import operator_of
 from meshfold.mesh.transport.broker import EmbeddedServer
 from meshfold.mesh.voter.voter_admin import VoterAdmin
 from meshfold.security.join import JoinToken
+from node_parts import parts_of
 from voting import RunningNodes
 
 __all__ = ("LOCK", "Machines", "founded")
@@ -81,7 +82,7 @@ class Machines(RunningNodes):
 
     def voters_at(self, name: str) -> set[str]:
         """The names of the voters that a node knows."""
-        return {one.name for one in self.nodes[name].session.runtime.voters}
+        return {one.name for one in parts_of(self.nodes[name]).trust.voters}
 
 
 @contextlib.asynccontextmanager

@@ -17,6 +17,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Grant
 from meshfold.security.caveat import Caveat, CaveatKind
+from node_parts import parts_of
 from waiting import WAIT_S
 
 POLL_S = 0.02
@@ -72,7 +73,7 @@ async def grant(mesh: LocalMesh, operator: Node, name: str, actions: Action, r: 
         (Capability(actions, r.address, caveats),),
         not_before_ms=now_ms,
         not_after_ms=now_ms + 3_600_000,
-        policy_epoch=operator.session.runtime.policy_epoch,
+        policy_epoch=parts_of(operator).trust.policy_epoch,
     )
     await operator.query(GRANT_ISSUE, IssueGrant(issued.raw), node="hub", timeout=WAIT_S)
     return issued

@@ -14,6 +14,7 @@ from meshfold.mesh.member.enrolment import identity_of
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.raft_transport import raft_id
+from node_parts import parts_of
 from waiting import POLL_S
 
 __all__ = ("NAMES", "WAIT_S", "RunningNodes", "Voters")
@@ -47,7 +48,7 @@ class RunningNodes(ABC):
 
     def control(self, name: str) -> Control:
         """A voter's side."""
-        found = self.nodes[name].session.voter.control
+        found = parts_of(self.nodes[name]).voter.control
         assert found is not None
         return found
 
@@ -55,7 +56,7 @@ class RunningNodes(ABC):
         """Who leads, as it proves by a read."""
         async with asyncio.timeout(WAIT_S):
             while True:
-                for name in [name for name, node in self.nodes.items() if node.session.voter.control]:
+                for name in [name for name, node in self.nodes.items() if parts_of(node).voter.control]:
                     with contextlib.suppress(MeshfoldError):
                         await self.control(name).policy_store.lead()
                         return name
@@ -67,7 +68,7 @@ class RunningNodes(ABC):
             while (leader := await self.leader()) != name:
                 log = self.control(leader).log
                 with contextlib.suppress(NoQuorum, NotLeader):
-                    await log.transfer(raft_id(self.nodes[name].session.runtime.identity.tag))
+                    await log.transfer(raft_id(parts_of(self.nodes[name]).me.identity.tag))
 
     async def while_leading(self, name: str, call: Callable[..., Awaitable[T]], *args: object) -> T:
         """Make a call that needs a voter to lead. Repeat it after an election, which a stalled machine can cause at any time."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import pytest
 from meshfold.core import SystemClock
 from meshfold.mesh import Node
+from node_parts import parts_of
 
 __all__ = ("DAY_S", "set_clock", "start_with")
 
@@ -31,11 +32,11 @@ class _Wrong(SystemClock):
 def start_with(monkeypatch: pytest.MonkeyPatch, ahead_s: Iterable[int]) -> None:
     """Nodes that are entered from now on have clocks that are so far ahead, in this order; later ones are right."""
     offsets = iter(ahead_s)
-    monkeypatch.setattr("meshfold.mesh.member.runtime.SystemClock", lambda: _Wrong(next(offsets, 0)))
+    monkeypatch.setattr("meshfold.mesh.member.this_node.SystemClock", lambda: _Wrong(next(offsets, 0)))
 
 
 def set_clock(node: Node, ahead_s: int) -> None:
     """Set the clock of a running node, made after `start_with`."""
-    clock = node.session.runtime.clock.physical
+    clock = parts_of(node).me.clock.physical
     assert isinstance(clock, _Wrong)
     clock.ahead_s = ahead_s

@@ -14,6 +14,7 @@ from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace
 from meshfold.mesh.telemetry import Recorder, TelemetrySettings
+from node_parts import parts_of
 from otlp_sink import OtlpSink, Seen
 
 WAIT_S = 30.0
@@ -100,7 +101,7 @@ async def test_spans_carry_the_attributes_of_their_event(mesh: LocalMesh, sink: 
         await joined(mesh, hub, edge, RAW)
         event = edge.graph.publish(RAW, 1.0, correlation="batch-7", taints=("TIME_ESTIMATED",))
         spans = await waited(sink, "edge publish edge/thermal/raw", "hub process edge/thermal/raw")
-        subject = hub.session.runtime.subjects.route("d", RAW.addr)
+        subject = parts_of(hub).connection.subjects.route("d", RAW.addr)
     published = spans["edge publish edge/thermal/raw"]
     assert published.attributes == {
         "meshfold.event.id": event.id,
@@ -189,7 +190,7 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
 async def test_without_a_variable_nothing_is_sampled(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         assert not hub.graph.publish(MEAN, 1.0).sampled
-        assert hub.session.runtime.recorder.counters() == {
+        assert parts_of(hub).records.recorder.counters() == {
             "recorded": 0,
             "exported": 0,
             "failed": 0,

@@ -10,7 +10,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from expiring_grants import services_of
 from guests import join_as
 from lying import WAIT_S, command
 from meshfold.core import Schema, SystemClock, route
@@ -42,6 +41,7 @@ from meshfold.mesh.protocol.node_queries import (
 )
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability, GrantBook, NodeKeys
+from node_parts import parts_of, services_of
 from raw_calls import raw_call
 from waiting import until
 
@@ -83,13 +83,13 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
         async with Node.open(state_dir=member.path) as gate:
             for query, args in asked:
                 with pytest.raises(GrantDenied, match="KEY_ADMIN"):
-                    await gate.session.requester.ask(hub.session.runtime.identity, query, args, WAIT_S)
+                    await parts_of(gate).requester.ask(parts_of(hub).me.identity, query, args, WAIT_S)
             seen = await gate.query(GRANT_LIST, NOTHING, node="hub")
             assert {row.id for row in seen.grants} == {own, admin}
             await gate.query(KEY_ROTATE, RotateKey(LINE.address), node="hub")
             await gate.query(GRANT_REVOKE, RevokeGrant(own), node="hub")
-            await until(lambda: bytes.fromhex(own) in hub.session.runtime.book.policy.revoked)
-            assert bytes.fromhex(others) not in hub.session.runtime.book.policy.revoked
+            await until(lambda: bytes.fromhex(own) in parts_of(hub).trust.book.policy.revoked)
+            assert bytes.fromhex(others) not in parts_of(hub).trust.book.policy.revoked
 
 
 async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh, tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
 def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mesh: LocalMesh) -> None:
     now_ns = [0]
     with mesh.node("hub") as hub:
-        identity = hub.session.runtime.identity
+        identity = parts_of(hub).me.identity
     book = mock.Mock(wraps=GrantBook(identity.cluster, frozenset(), clock=SystemClock()))
     entitled = RouteClaims(book, lambda: now_ns[0])
     names = [f"read.logical.a.b.c{number}.meta" for number in range(2 * REFUSED_MAX)]
@@ -143,8 +143,8 @@ def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_
 ) -> None:
     now_ns = [0]
     with mesh.node("hub") as hub:
-        identity = hub.session.runtime.identity
-        book = hub.session.runtime.book
+        identity = parts_of(hub).me.identity
+        book = parts_of(hub).trust.book
     entitled = RouteClaims(book, lambda: now_ns[0])
     names = [f"m read.logical.a.b.c{number}.meta" for number in range(2 * CHECKED_MAX)]
     first = entitled.used(identity, names)
@@ -157,8 +157,8 @@ def test_routes_that_a_node_names_cost_an_allowance_once_and_nothing_when_named_
 
 def test_a_route_stays_checked_for_as_long_as_a_grant_has_the_right_that_allowed_it(mesh: LocalMesh) -> None:
     with mesh.node("hub") as hub:
-        identity = hub.session.runtime.identity
-        book = mock.Mock(wraps=hub.session.runtime.book)
+        identity = parts_of(hub).me.identity
+        book = mock.Mock(wraps=parts_of(hub).trust.book)
     now_ns = [0]
     entitled = RouteClaims(book, lambda: now_ns[0])
     names = ["m read.logical.a.b.c.meta"]
@@ -189,11 +189,11 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
         member = await join_as(mesh, "gate", tmp_path / "gate")
         async with Node.open(state_dir=member.path) as gate:
             with pytest.raises(MeshfoldError):
-                await gate.session.requester.ask(
-                    hub.session.runtime.identity, raw_call("x" * 100_000), {}, WAIT_S
+                await parts_of(gate).requester.ask(
+                    parts_of(hub).me.identity, raw_call("x" * 100_000), {}, WAIT_S
                 )
-        await hub.session.runtime.audit.flush()
-        lines, _, _ = hub.session.runtime.audit.tail(100)
+        await parts_of(hub).records.audit.flush()
+        lines, _, _ = parts_of(hub).records.audit.tail(100)
         assert any('"ask ?"' in line for line in lines) and max(map(len, lines)) < 2000
 
 
@@ -224,11 +224,11 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
         asked = AskGraph("watch", {"route": SECRET.address, "count": 1}, deadline_ms=3_600_000)
         watches = [
             asyncio.ensure_future(
-                edge.session.requester.ask(hub.session.runtime.identity, GRAPH, asked, 2 * WAIT_S)
+                parts_of(edge).requester.ask(parts_of(hub).me.identity, GRAPH, asked, 2 * WAIT_S)
             )
             for _ in range(50)
         ]
-        await until(lambda: hub.session.responder._listener._open[edge.session.runtime.identity.tag] >= 50)
+        await until(lambda: parts_of(hub).responder._listener._open[parts_of(edge).me.identity.tag] >= 50)
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.to_thread(lambda: True)
             assert (await edge.query(ROWS, AskRows(("routes",)), node="hub")).routes
@@ -245,7 +245,7 @@ async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_p
     now_ms = time.time_ns() // 1_000_000
     async with mesh.node("hub") as hub:
         identity = (await join_as(mesh, "gate", tmp_path / "gate")).enrolment().identity
-        control = hub.session.voter.control
+        control = parts_of(hub).voter.control
         assert control is not None
         first, renewed, apart = (
             issuer.issue_grant(
@@ -261,7 +261,7 @@ async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_p
         assert admissions is not None
         await admissions._grants.note_renewable((first, renewed))
         # One that an operator issued for a time stands by itself.
-        hub.session.runtime.book.add(apart, now_ms)
+        parts_of(hub).trust.book.add(apart, now_ms)
         done = await command(mesh, "grant", "revoke", first.hash.hex())
         assert done.code == 0, done.error
         assert {first.hash, renewed.hash} <= control.policy_store.record.revoked

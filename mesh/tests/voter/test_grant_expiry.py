@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expiring_grants import control_of, ended, guest_of, outsider_of, rotations, services_of
+from expiring_grants import ended, guest_of, outsider_of, rotations
 from logins import authority_of, client_of, joined, refused
 from meshfold.core import Schema, route
 from meshfold.core.errors import KeyMissing, NoQuorum
@@ -25,6 +25,7 @@ from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
 from meshfold.security import Authority, Capability, Grant, Issuer
+from node_parts import control_of, parts_of, services_of
 from storing import COUNTS, READING, collect, eventually, store, values
 from voting import NAMES, Voters
 from waiting import WAIT_S, until
@@ -63,7 +64,7 @@ async def issue(
         not_after_ms=(int(time.time()) + seconds) * 1000,
         depth_left=1,
     )
-    await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
+    await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), WAIT_S)
     return grant
 
 
@@ -87,22 +88,22 @@ async def test_the_keys_of_an_expired_grant_open_no_new_events(
         folder = await joined(mesh, tmp_path / "guest")
         grant = await issue(mesh, operator, folder.keys.node_pub, pattern)
         async with guest_of(folder) as guest:
-            kept = guest.session.runtime.keyring
+            kept = parts_of(guest).sealing.keyring
         await edge.share(LEVEL).ready(WAIT_S)
         reader = await hub.read(LEVEL).ready(WAIT_S)
-        sealing = edge.session.runtime
-        before = sealing.keyring.key_for("d", LEVEL.addr, sealing.clock.now_ms())[2]
+        owner = parts_of(edge)
+        before = owner.sealing.keyring.key_for("d", LEVEL.addr, owner.me.clock.now_ms())[2]
         kept.key_at("d", LEVEL.addr, before)
 
         for node in (edge, operator, hub):
             set_clock(node, LATER_S)
         await ended(hub, grant)
         await until(
-            lambda: sealing.keyring.epochs.vector(LEVEL.addr.tokens, sealing.clock.now_ms()) != before
+            lambda: owner.sealing.keyring.epochs.vector(LEVEL.addr.tokens, owner.me.clock.now_ms()) != before
         )
-        kept.set_epochs(sealing.keyring.epochs, 1, sealing.clock.now_ms())
+        kept.set_epochs(owner.sealing.keyring.epochs, 1, owner.me.clock.now_ms())
         with pytest.raises(KeyMissing):
-            kept.key_for("d", LEVEL.addr, sealing.clock.now_ms())
+            kept.key_for("d", LEVEL.addr, owner.me.clock.now_ms())
         assert members_epoch(hub) == 1
         edge.graph.publish(LEVEL, 1)
         await until(lambda: reader.counters["delivered"] == 1)
@@ -116,17 +117,19 @@ async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_gran
         folder = await joined(mesh, tmp_path / "guest")
         grant = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.OWN)
         async with guest_of(folder) as guest:
-            runtime = guest.session.runtime
+            parts = parts_of(guest)
             stolen = login_of(folder)
             assert not await refused(client_of(mesh, folder, stolen))
             for node in (guest, operator, hub):
                 set_clock(node, LATER_S)
             await cut_off(hub, grant, client_of(mesh, folder, stolen))
-            await until(lambda: runtime.transport.narrow and not runtime.grants)
+            await until(lambda: parts.connection.transport.narrow and not parts.me.grants)
             assert not control_of(hub).policy_store.record.revoked
 
             again = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.OWN, DAY_S)
-            await until(lambda: list(runtime.grants) == [again.hash] and not runtime.transport.narrow)
+            await until(
+                lambda: list(parts.me.grants) == [again.hash] and not parts.connection.transport.narrow
+            )
             await guest.share(LEVEL).ready(WAIT_S)
 
 
@@ -156,14 +159,16 @@ async def test_a_holder_goes_on_with_its_other_grants_and_forgets_the_expired_on
         folder = await joined(mesh, tmp_path / "guest", (int(READING), COUNTS.address))
         lent = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.WRITE_REQUEST)
         async with guest_of(folder) as guest:
-            runtime = guest.session.runtime
+            parts = parts_of(guest)
             stolen = login_of(folder)
             for node in (guest, operator, hub):
                 set_clock(node, LATER_S)
             await cut_off(hub, lent, client_of(mesh, folder, stolen))
-            await until(lambda: lent not in folder.enrolment().grants and lent.hash not in runtime.grants)
-            await until(lambda: runtime.transport.connected and not runtime.transport.narrow)
-            assert len(runtime.grants) == 1
+            await until(lambda: lent not in folder.enrolment().grants and lent.hash not in parts.me.grants)
+            await until(
+                lambda: parts.connection.transport.connected and not parts.connection.transport.narrow
+            )
+            assert len(parts.me.grants) == 1
         assert rotations(hub) == [], "the grant gave no key"
         assert members_epoch(hub) == 0
 
@@ -242,7 +247,7 @@ async def test_a_delegated_grant_that_was_only_shown_in_passing_is_ended_too(
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), COUNTS.address))
-        giver = operator.session.runtime.keys
+        giver = parts_of(operator).me.keys
         parent = await issue(mesh, operator, giver.node_pub, BELOW_EDGE, READING | Action.DELEGATE, DAY_S)
         passed_on = parent.attenuate(
             giver,
@@ -251,9 +256,9 @@ async def test_a_delegated_grant_that_was_only_shown_in_passing_is_ended_too(
             not_after_ms=(int(time.time()) + VALID_S) * 1000,
         )
         # As after a heartbeat: the voter knows the grant, but the query for keys does not name it.
-        hub.session.runtime.add_grants(folder.enrolment().identity, [passed_on.raw])
+        parts_of(hub).trust.add_grants(folder.enrolment().identity, [passed_on.raw])
         async with guest_of(folder) as guest:
-            guest.session.runtime.keyring.key_for("d", LEVEL.addr)
+            parts_of(guest).sealing.keyring.key_for("d", LEVEL.addr)
         set_clock(hub, LATER_S)
         await ended(hub, passed_on)
         assert rotations(hub) == [(LEVEL.addr.tokens, 1)]
@@ -318,12 +323,14 @@ async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTran
     """Have a consumer of `COUNTS` deliver to a client with the login that can only ask the voters."""
     listener = client_of(mesh, folder, (folder.path / "narrow.jwt").read_text())
     await listener.connect()
-    runtime = guest.session.runtime
+    parts = parts_of(guest)
     token = os.urandom(16).hex()
-    await listener.subscribe(f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}", lambda message: None)
+    await listener.subscribe(
+        f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.{token}", lambda message: None
+    )
     await listener.barrier()
     query = Follow([COUNTS.address], token, Anchor(), since_ns=0)
-    await guest.session.voter_client.ask(DURABLE_FOLLOW, query, WAIT_S)
+    await parts_of(guest).voter_client.ask(DURABLE_FOLLOW, query, WAIT_S)
     return listener
 
 
@@ -364,7 +371,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
                 async with asyncio.timeout(WAIT_S):
                     while grant.tag in (readers := await readers_at(hub)):
                         pass
-                assert other.session.runtime.identity.tag in readers
+                assert parts_of(other).me.identity.tag in readers
             finally:
                 await listener.close()
 

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from expiring_grants import control_of, ended, guest_of, rotations
+from expiring_grants import ended, guest_of, rotations
 from logins import authority_of, joined
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
@@ -15,6 +15,7 @@ from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
 from meshfold.security import Grant
 from meshfold.security.grant_book import GRANTS_EACH_MAX
+from node_parts import control_of, parts_of
 from storing import COUNTS, READING
 from waiting import WAIT_S
 from wrong_clocks import DAY_S, set_clock, start_with
@@ -43,7 +44,7 @@ async def test_each_renewal_ends_later_than_all_before_until_the_issuer_ends(
 
 
 def grants_at(hub: Node, guest: Node) -> list[Grant]:
-    return logged_grants(control_of(hub).log, guest.session.runtime.keys.node_pub)
+    return logged_grants(control_of(hub).log, parts_of(guest).me.keys.node_pub)
 
 
 async def test_queries_that_overlap_get_one_renewal_and_the_end_of_the_old_grant_changes_nothing(
@@ -57,7 +58,7 @@ async def test_queries_that_overlap_get_one_renewal_and_the_end_of_the_old_grant
             for node in (guest, hub):
                 set_clock(node, 21 * DAY_S)
             await asyncio.gather(
-                *(node.session.credentials._ask_keys(WAIT_S) for node in [hub] + [guest] * 4)
+                *(parts_of(node).presence.credentials._ask_keys(WAIT_S) for node in [hub] + [guest] * 4)
             )
             assert len(grants_at(hub, guest)) == 2
         set_clock(hub, 31 * DAY_S)
@@ -78,14 +79,14 @@ async def test_a_node_with_too_many_renewals_gets_a_later_one_and_loses_all_by_o
         for prefix in ("grant/", "standing/"):
             await log.delete(prefix + first.hash.hex())
         (folder.path / f"{first.hash.hex()}.grant").unlink()
-        hub.session.runtime.book._grants.pop(first.tag)
+        parts_of(hub).trust.book._grants.pop(first.tag)
         for _ in range(GRANTS_EACH_MAX):
             copy = issuer.issue_grant(first.subject_pub, first.capabilities, not_after_ms=soon_ms)
             await log.put(f"grant/{copy.hash.hex()}", copy.raw)
             await log.put(f"standing/{copy.hash.hex()}", b"")
         async with guest_of(folder) as guest:
-            await guest.session.credentials._refresh(renew_login=False)
-            shown_first = next(iter(guest.session.runtime.grants.values()))
+            await parts_of(guest).presence.credentials._refresh(renew_login=False)
+            shown_first = next(iter(parts_of(guest).me.grants.values()))
             assert shown_first.not_after_ms > soon_ms
             logged = grants_at(hub, guest)
             assert len(logged) == GRANTS_EACH_MAX + 1

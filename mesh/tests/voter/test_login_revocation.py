@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from expiring_grants import services_of
 from logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
 from mesh_states import NOBODY_ANSWERS
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
@@ -34,6 +33,7 @@ from meshfold.mesh.transport.connection import Connection
 from meshfold.mesh.transport.login import check_login, login_faults
 from meshfold.ops.cli.mesh_checks import MeshState, login_check
 from meshfold.security import Grant
+from node_parts import parts_of, services_of
 from waiting import until
 
 OPEN = Permissions(pub=(">",), sub=(">",), allow_responses=True)
@@ -63,7 +63,7 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             thief = client_of(mesh, folder, stolen)
             await thief.connect()
             await thief.subscribe(
-                hub.session.runtime.subjects.route_any_site("d", SECRET.addr), lambda message: None
+                parts_of(hub).connection.subjects.route_any_site("d", SECRET.addr), lambda message: None
             )
             ended: list[str] = []
             thief.on_event(lambda event: ended.append(event.kind))
@@ -74,7 +74,10 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             assert await refused(client_of(mesh, folder, stolen)), "the old login still opens the door"
             # The honest node may go on to ask, and nothing else; others notice nothing.
             await until(
-                lambda: guest.session.runtime.transport.narrow and guest.session.runtime.transport.connected
+                lambda: (
+                    parts_of(guest).connection.transport.narrow
+                    and parts_of(guest).connection.transport.connected
+                )
             )
             edge.graph.publish(SECRET, "after")
             await until(lambda: hub.read(SECRET).counters["delivered"] == 1)
@@ -83,7 +86,7 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             fresh = again(mesh, folder)
             await operator.query(GRANT_ISSUE, IssueGrant(fresh.raw), node="hub")
             await until(
-                lambda: not guest.session.runtime.transport.narrow and bool(guest.session.runtime.grants)
+                lambda: not parts_of(guest).connection.transport.narrow and bool(parts_of(guest).me.grants)
             )
         assert (folder.path / "login.jwt").read_text() != stolen
 
@@ -104,18 +107,21 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         async with Node.open("guest", context=folder.path / "context.json") as guest:
             asked = 0
-            ask = guest.session.credentials._ask_keys
+            ask = parts_of(guest).presence.credentials._ask_keys
 
             async def asking(ask_s: float) -> MemberKeys:
                 nonlocal asked
                 asked += 1
                 return await ask(ask_s)
 
-            monkeypatch.setattr(guest.session.credentials, "_ask_keys", asking)
+            monkeypatch.setattr(parts_of(guest).presence.credentials, "_ask_keys", asking)
             for grant in await grants_of(operator, "guest"):
                 await operator.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
             await until(
-                lambda: guest.session.runtime.transport.narrow and guest.session.runtime.transport.connected
+                lambda: (
+                    parts_of(guest).connection.transport.narrow
+                    and parts_of(guest).connection.transport.connected
+                )
             )
             before = asked
             opened_then = opened.count("guest")
@@ -147,14 +153,15 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
             (first,) = await grants_of(operator, "guest")
             extra = again(mesh, folder)
             await operator.query(GRANT_ISSUE, IssueGrant(extra.raw), node="hub")
-            await until(lambda: extra.hash in guest.session.runtime.grants)
+            await until(lambda: extra.hash in parts_of(guest).me.grants)
             wide = (folder.path / "login.jwt").read_text()
             await guest.read(SECRET).ready(WAIT_S)
             await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until_refused(lambda: client_of(mesh, folder, wide))
             await until(
                 lambda: (
-                    guest.session.runtime.transport.connected and not guest.session.runtime.transport.narrow
+                    parts_of(guest).connection.transport.connected
+                    and not parts_of(guest).connection.transport.narrow
                 )
             )
             bridge = guest.read(SECRET)
@@ -172,8 +179,8 @@ async def test_a_retired_node_gets_in_with_no_login_and_a_new_server_is_told(
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         logins = [(folder.path / name).read_text() for name in ("login.jwt", "narrow.jwt")]
         assert not await refused(client_of(mesh, folder, logins[1]))
-        await operator.session.requester.ask(
-            hub.session.runtime.identity, MEMBER_RETIRE, WhichMember("guest"), timeout_s=WAIT_S
+        await parts_of(operator).requester.ask(
+            parts_of(hub).me.identity, MEMBER_RETIRE, WhichMember("guest"), timeout_s=WAIT_S
         )
         for jwt in logins:
             await until_refused(lambda jwt=jwt: client_of(mesh, folder, jwt))  # type: ignore[misc]
@@ -272,7 +279,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
             broken.setattr(revoker, "_push", nobody)
             await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until(
-                lambda: any("logins not revoked" in one for one in hub.session.runtime.problems.lines())
+                lambda: any("logins not revoked" in one for one in parts_of(hub).records.problems.lines())
             )
         assert refused_by(authority_of(mesh), folder.keys.login_pub) > 0
         # When a server is back it is told.

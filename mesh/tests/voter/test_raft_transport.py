@@ -12,10 +12,10 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.subjects import GROUP
-from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
 from meshfold.security.channel import REQUEST
+from node_parts import parts_of
 from open_broker import wide_open
 from voting import NAMES, Voters
 from waiting import until
@@ -32,16 +32,16 @@ class Attack:
         self.voter = voter
         self.member = member
         self.hostile = hostile
-        session = voters.nodes[victim].session
-        self.rejected = session.runtime.refusals.rejected
-        self.told = session.runtime.identity
-        self.subject = session.runtime.subjects.raft(GROUP, session.runtime.identity.tag)
+        session = parts_of(voters.nodes[victim])
+        self.rejected = session.records.refusals.rejected
+        self.told = session.me.identity
+        self.subject = session.connection.subjects.raft(GROUP, session.me.identity.tag)
 
     def seal(
         self, by: Node, kind: FrameKind = FrameKind.CONSENSUS, body: bytes = b"", subject: str = ""
     ) -> bytes:
         """A frame for the victim."""
-        return seal_message(by.session.runtime, kind, self.told, body, subject or self.subject)
+        return parts_of(by).sealing.seal_message(kind, self.told, body, subject or self.subject)
 
     async def refused(self, frame: bytes, reason: str) -> None:
         """The victim counts it for that reason, and the group goes on."""
@@ -67,8 +67,8 @@ async def attack(three: LocalMesh) -> AsyncIterator[Attack]:
 
 async def test_frames_that_are_no_voters_are_refused_and_counted(attack: Attack) -> None:
     control = attack.voters.control(attack.victim)
-    session = attack.voters.nodes[attack.victim].session
-    elsewhere = session.runtime.subjects.raft("other", attack.told.tag)
+    session = parts_of(attack.voters.nodes[attack.victim])
+    elsewhere = session.connection.subjects.raft("other", attack.told.tag)
     third = next(
         node
         for name, node in attack.voters.nodes.items()
@@ -80,10 +80,9 @@ async def test_frames_that_are_no_voters_are_refused_and_counted(attack: Attack)
     # Of another group, or to another voter: what it is bound to does not hold here.
     await attack.refused(attack.seal(attack.voter, subject=elsewhere), "sig")
     await attack.refused(
-        seal_message(
-            attack.voter.session.runtime,
+        parts_of(attack.voter).sealing.seal_message(
             FrameKind.CONSENSUS,
-            third.session.runtime.identity,
+            parts_of(third).me.identity,
             b"",
             attack.subject,
         ),
@@ -95,7 +94,7 @@ async def test_frames_that_are_no_voters_are_refused_and_counted(attack: Attack)
     await attack.refused(
         attack.seal(
             attack.voter,
-            body=message(raft_id(third.session.runtime.identity.tag), raft_id(attack.told.tag)),
+            body=message(raft_id(parts_of(third).me.identity.tag), raft_id(attack.told.tag)),
         ),
         "address",
     )
@@ -131,7 +130,7 @@ async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
     def keep(found: Message) -> None:
         heard.append(found.data)
 
-    await attack.hostile.subscribe(attack.voter.session.runtime.subjects.every("r"), keep)
+    await attack.hostile.subscribe(parts_of(attack.voter).connection.subjects.every("r"), keep)
     canary = b"canary-7d10c2"
     await attack.voters.control(attack.voter.name).log.put("app/edge/x", canary)
     await until(lambda: len(heard) > 20)
@@ -139,23 +138,33 @@ async def test_what_the_voters_say_is_sealed(attack: Attack) -> None:
 
 
 async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen(attack: Attack) -> None:
-    subjects = attack.member.session.runtime.subjects
+    subjects = parts_of(attack.member).connection.subjects
     for node in (attack.member, attack.voter):
         for subject in (attack.subject, subjects.every("r"), f"{subjects.root}.r.*.*"):
             with pytest.raises(GrantDenied):
-                await node.session.runtime.transport.subscribe(subject, lambda found: None)
+                await parts_of(node).connection.transport.subscribe(subject, lambda found: None)
     before = dict(attack.rejected)
-    refusals = attack.member.session.runtime.refusals.recent
+    refusals = parts_of(attack.member).records.refusals.recent
     count = len(refusals)
-    await attack.member.session.runtime.transport.publish(attack.subject, attack.seal(attack.member))
-    await attack.member.session.runtime.transport.barrier()
+    await parts_of(attack.member).connection.transport.publish(attack.subject, attack.seal(attack.member))
+    await parts_of(attack.member).connection.transport.barrier()
     await until(lambda: len(refusals) > count)
     assert attack.rejected["member"] == before.get("member", 0)
     assert refusals[-1].action == "broker"
 
 
 async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Attack) -> None:
-    wire = RaftTransport(GROUP, attack.voter.session.runtime, Scope("wire"), attack.voter.session.requester)
+    parts = parts_of(attack.voter)
+    wire = RaftTransport(
+        GROUP,
+        parts.me,
+        parts.trust,
+        parts.sealing,
+        parts.connection,
+        parts.records.refusals,
+        Scope("wire"),
+        parts.requester,
+    )
     for number in range(300):
         wire.send(raft_id(attack.told.tag), bytes([number % 256]))
     wire.send(12345, b"")
@@ -165,7 +174,7 @@ async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Atta
 async def test_voters_use_channels_refuse_copies_and_replace_a_channel_that_was_lost(attack: Attack) -> None:
     seen: list[bytes] = []
     await attack.hostile.subscribe(attack.subject, lambda message: seen.append(message.data))
-    channels = attack.voters.nodes[attack.victim].session.runtime.channels
+    channels = parts_of(attack.voters.nodes[attack.victim]).sealing.channels
 
     def on_channels() -> list[bytes]:
         return [data for data in seen if data.startswith(REQUEST) and channels.of(data) is not None]
@@ -174,7 +183,7 @@ async def test_voters_use_channels_refuse_copies_and_replace_a_channel_that_was_
     data = on_channels()[-1]
     await attack.refused(data, "replay")
     await attack.refused(data[:40] + (1 << 40).to_bytes(8, "big") + data[48:], "tag")
-    await attack.refused(data[:16] + attack.member.session.runtime.identity.tag + data[24:], "member")
+    await attack.refused(data[:16] + parts_of(attack.member).me.identity.tag + data[24:], "member")
     channels.expire(1 << 60)
     assert not on_channels()
     await until(on_channels)

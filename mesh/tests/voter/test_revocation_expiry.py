@@ -12,6 +12,7 @@ from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold.mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold.security import Grant
 from meshfold.security.policy_record import REVOKED_MAX
+from node_parts import control_of, parts_of
 from sealed_routes import FLOW, READING, signed
 
 
@@ -26,15 +27,14 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
         for grant in grants:
             await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
             await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-        assert hub.session.voter.control is not None
-        store = hub.session.voter.control.policy_store
+        store = control_of(hub).policy_store
         assert store.record.revoked == {grant.hash for grant in grants}
-        now_ms = hub.session.runtime.clock.now_ms()
+        now_ms = parts_of(hub).me.clock.now_ms()
         ends_ms = max(one.not_after_ms for one in grants)
         assert not await store.prune(now_ms)
         epoch = store.record.policy_epoch
         revoked = store.record.revoked
-        state = hub.session.voter.control.log.state
+        state = control_of(hub).log.state
         noted = state.snapshot("grant/"), state.snapshot("member/")
         # An hour after they ended nobody takes them for valid, whatever its clock says.
         first_ms = min(one.not_after_ms for one in grants)
@@ -46,8 +46,8 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
         # Shown again, it is refused for its time.
         with pytest.raises(FrameRejected) as caught:
             Grant.parse(grants[0].raw).verify(
-                cluster=hub.session.runtime.context.cluster,
-                roots=frozenset({hub.session.runtime.directory.trust.grant_root}),
+                cluster=parts_of(hub).me.context.cluster,
+                roots=frozenset({parts_of(hub).trust.directory.trust.grant_root}),
                 now_ms=ends_ms + ENDED_MS,
             )
         assert caught.value.reason == "time"
@@ -60,8 +60,7 @@ async def test_a_voter_signs_no_record_that_unsays_what_still_holds(mesh: LocalM
         grant = signed(mesh, "outsider", FLOW.address)
         await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-        assert hub.session.voter.control is not None
-        store = hub.session.voter.control.policy_store
+        store = control_of(hub).policy_store
         record = store.record
         unsaid = replace(record, log_index=record.log_index + 1, revoked=frozenset(), signatures=())
         assert not follows(record, unsaid)
@@ -71,8 +70,7 @@ async def test_a_voter_signs_no_record_that_unsays_what_still_holds(mesh: LocalM
 
 async def test_a_full_list_is_a_refusal_and_changes_nothing(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
-        assert hub.session.voter.control is not None
-        store = hub.session.voter.control.policy_store
+        store = control_of(hub).policy_store
         many = frozenset(number.to_bytes(32, "big") for number in range(REVOKED_MAX + 1))
         before = store.record
         with pytest.raises(FrameRejected) as caught:

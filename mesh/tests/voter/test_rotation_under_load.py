@@ -38,6 +38,7 @@ from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.security import Keyring
 from meshfold.security.policy_record import GRACE_MS
 from meshfold.security.wrap_record import WrapRecord
+from node_parts import control_of, parts_of
 from open_broker import wide_open
 from sealed_routes import FLOW, VAULT, WAIT_S, delivered, lost, signed
 from waiting import until
@@ -106,14 +107,18 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         await hub.read(FLOW).ready(WAIT_S)
-        runtime = edge.session.runtime
+        parts = parts_of(edge)
         with monkeypatch.context() as late:
-            late.setattr(runtime.keyring, "install", lambda packet, voters: 0)
+            late.setattr(parts.sealing.keyring, "install", lambda packet, voters: 0)
             await operator.query(KEY_ROTATE, RotateKey(">"), node="hub")
-            await until(lambda: any(runtime.keyring.epochs.vector(FLOW.addr.tokens, runtime.clock.now_ms())))
+            await until(
+                lambda: any(parts.sealing.keyring.epochs.vector(FLOW.addr.tokens, parts.me.clock.now_ms()))
+            )
             edge.graph.publish(FLOW, 1)
-            await until(lambda: "waits for keys" in str(runtime.problems.lines()))
-        await until(lambda: delivered(hub) == 1 and "waits for keys" not in str(runtime.problems.lines()))
+            await until(lambda: "waits for keys" in str(parts.records.problems.lines()))
+        await until(
+            lambda: delivered(hub) == 1 and "waits for keys" not in str(parts.records.problems.lines())
+        )
 
 
 async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap(mesh: LocalMesh) -> None:
@@ -127,14 +132,14 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             recorded: list[bytes] = []
-            tap = reader.session.runtime.subjects.route_any_site("d", FLOW.addr)
+            tap = parts_of(reader).connection.subjects.route_any_site("d", FLOW.addr)
 
             def record(message: Message) -> None:
                 recorded.append(message.data)
 
-            await reader.session.runtime.transport.subscribe(tap, record)
+            await parts_of(reader).connection.transport.subscribe(tap, record)
             # The thief keeps its keys: what the node itself forgets does not count.
-            stolen: Keyring = reader.session.runtime.keyring
+            stolen: Keyring = parts_of(reader).sealing.keyring
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 1000 and delivered(hub) > 1000)
                 before = vector(recorded[-1])
@@ -145,7 +150,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
                 def catch(message: Message) -> None:
                     frames.append(message.data)
 
-                await hub.session.runtime.transport.subscribe(tap, catch)
+                await parts_of(hub).connection.transport.subscribe(tap, catch)
                 await until(lambda: any(vector(frame) != before for frame in frames))
                 took_s = time.monotonic() - begun
                 seen = delivered(hub)
@@ -160,7 +165,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
                     stolen.key_at(key_class, FLOW.addr, unpack_vector(vector(first)))
             assert stolen.key_at("d", FLOW.addr, unpack_vector(before))
             assert took_s < WAIT_S
-            assert not hub.session.runtime.book.decide(grant.tag, Action.META_READ, FLOW.addr).allowed
+            assert not parts_of(hub).trust.book.decide(grant.tag, Action.META_READ, FLOW.addr).allowed
 
 
 async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMesh) -> None:
@@ -174,7 +179,7 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             # The packet goes missing on its way: the node has to notice by the first frame it cannot open.
-            await reader.session.policy_sync.subscriptions[0].close()
+            await parts_of(reader).policy_sync.subscriptions[0].close()
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 1000)
                 await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
@@ -182,8 +187,8 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
                 await until(lambda: delivered(reader) > seen + 8000)
             await until(lambda: delivered(reader) == load.sent - attach(reader) + 1)
             assert lost(reader) == {}
-            assert reader.session.policy_sync.pending.added > 0
-            assert reader.session.policy_sync.pending.given_up == 0
+            assert parts_of(reader).policy_sync.pending.added > 0
+            assert parts_of(reader).policy_sync.pending.given_up == 0
         assert hub.name == "hub"
 
 
@@ -200,12 +205,12 @@ async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key
             raise KeyMissing("the key is late", because="epoch")
 
         with monkeypatch.context() as patched:
-            patched.setattr(reader.session.runtime.opener, "open_events", without_key)
+            patched.setattr(parts_of(reader).sealing.opener, "open_events", without_key)
             edge.graph.publish_many(FLOW, range(207))
             await until(lambda: sender.next_seq == 208 and bridge.flow("panel")[0]["offered"] == 207)
             (row,) = bridge.flow("panel")
             assert (row["dropped"], row["pending"], row["unexplained"]) == ({}, 207, 0)
-        reader.session.policy_sync.pending.release()
+        parts_of(reader).policy_sync.pending.release()
         assert (delivered(reader), lost(reader)) == (207, {})
 
 
@@ -220,7 +225,7 @@ async def test_a_route_that_is_shared_before_its_key_arrives_waits_for_it(
             raise KeyMissing("the key is late", because="epoch")
 
         with monkeypatch.context() as patched:
-            patched.setattr(edge.session.runtime.keyring, "key_for", without_key)
+            patched.setattr(parts_of(edge).sealing.keyring, "key_for", without_key)
             await edge.share(FLOW).ready(WAIT_S)
             await hub.read(FLOW).ready(WAIT_S)
             edge.graph.publish_many(FLOW, range(5))
@@ -243,16 +248,16 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             # Neither the packet nor the answer to asking for it arrives.
-            await reader.session.policy_sync.subscriptions[0].close()
+            await parts_of(reader).policy_sync.subscriptions[0].close()
 
             async def silence(_: float) -> dict[str, Any]:
                 raise TransportTimeout("no voter answered", subject="", timeout_s=0.0)
 
-            monkeypatch.setattr(reader.session.credentials, "_ask_keys", silence)
+            monkeypatch.setattr(parts_of(reader).presence.credentials, "_ask_keys", silence)
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 100)
                 await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
-                await until(lambda: reader.session.policy_sync.pending.given_up > 0)
+                await until(lambda: parts_of(reader).policy_sync.pending.given_up > 0)
             bridge: Any = reader.read(FLOW)
             await until(lambda: bridge.flow("outsider")[0]["dropped"].get("epoch_unknown", 0) > 0)
             assert bridge.flow("outsider")[0]["unexplained"] == 0
@@ -280,12 +285,12 @@ async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalM
         for grant_id in own:
             await operator.query(GRANT_REVOKE, RevokeGrant(grant_id), node="hub")
         # A producer that will not hear goes on under its old keys, with an old stamp and an old policy epoch.
-        before = hub.session.runtime.opener.counters().get("revoked", 0)
-        keyring = edge.session.runtime.keyring
+        before = parts_of(hub).sealing.opener.counters().get("revoked", 0)
+        keyring = parts_of(edge).sealing.keyring
         for number in range(20):
             hlc = (time.time_ns() // 1_000_000 - 5_000) << 16
             try:
-                frame = edge.session.runtime.sealer.events(
+                frame = parts_of(edge).sealing.sealer.events(
                     FLOW.addr,
                     schema_id=FLOW.schema.id,
                     first_seq=number + 2,
@@ -298,9 +303,9 @@ async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalM
             except KeyMissing:
                 continue
             with pytest.raises(FrameRejected) as caught:
-                hub.session.runtime.opener.open_events("d", FLOW.addr, frame.whole())
+                parts_of(hub).sealing.opener.open_events("d", FLOW.addr, frame.whole())
             assert caught.value.reason == "revoked"
-        assert hub.session.runtime.opener.counters()["revoked"] > before
+        assert parts_of(hub).sealing.opener.counters()["revoked"] > before
         assert keyring.held()
         assert delivered(hub) == 1
 
@@ -315,13 +320,13 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         await until(lambda: delivered(hub, VAULT) == 1)
         with pytest.raises(WiringError, match="shreddable"):
             await operator.query(KEY_SHRED, ShredKey(FLOW.address, epoch=0), node="hub")
-        wraps = {node.name: node.session.runtime.keys.wrap_pub for node in (hub, edge)}
+        wraps = {node.name: parts_of(node).me.keys.wrap_pub for node in (hub, edge)}
         report = await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
         assert set(report.change.confirmed) >= {"edge", "hub"}
         for node in (hub, edge):
-            assert node.session.runtime.keys.wrap_pub != wraps[node.name]
+            assert parts_of(node).me.keys.wrap_pub != wraps[node.name]
             with pytest.raises(KeyMissing):
-                node.session.runtime.keyring.key_at("d", VAULT.addr, (65535,) * 6 + (1,))
+                parts_of(node).sealing.keyring.key_at("d", VAULT.addr, (65535,) * 6 + (1,))
         assert not mesh_store(hub).holds_outside("d", VAULT.addr.tokens, 1)
         # The route goes on under its next epoch, and queries to the new wrapping keys arrive.
         edge.graph.publish(VAULT, 8)
@@ -329,9 +334,9 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         assert (await operator.query(REPORT, AskReport(), node="edge")).name == "edge"
         # What was sealed to the replaced keys opens for a while, and never after.
         for node in (hub, edge):
-            sync = node.session.policy_sync
-            keys = node.session.runtime.keys
-            clock = node.session.runtime.clock
+            sync = parts_of(node).policy_sync
+            keys = parts_of(node).me.keys
+            clock = parts_of(node).me.clock
             late_ms = clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
             sync._tick()
             assert [*keys.wrap_privates][1:]
@@ -341,7 +346,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
             (newest,) = [*keys.wrap_privates]
             assert newest.public_key().public_bytes_raw() == keys.wrap_pub
             # The same time has passed for the channels of the operator.
-            operator.session.runtime.channels.expire(late_ms)
+            parts_of(operator).sealing.channels.expire(late_ms)
         assert (await operator.query(REPORT, AskReport(), node="edge")).name == "edge"
         with pytest.raises(WiringError, match="no epoch"):
             await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=99), node="hub")
@@ -353,17 +358,17 @@ async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_n
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("edge") as edge:
             await edge.share(VAULT).ready(WAIT_S)
-        before = hub.session.runtime.identity.wrap_pub
+        before = parts_of(hub).me.identity.wrap_pub
         await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
-        assert hub.session.runtime.keys.wrap_pub != before
+        assert parts_of(hub).me.keys.wrap_pub != before
     async with mesh.node("hub") as hub:
         # In memory it has only the newest key now; edge knows the one of the voter's identity.
-        assert len(hub.session.runtime.keys.wrap_privates) == 1
+        assert len(parts_of(hub).me.keys.wrap_privates) == 1
         async with mesh.node("edge") as edge:
-            voter = edge.session.runtime.directory.lookup(hub.session.runtime.identity.tag)
-            assert voter is not None and voter.wrap_pub == hub.session.runtime.keys.wrap_pub
-            assert edge.session.runtime.keyring.key_for("d", VAULT.addr, edge.session.runtime.clock.now_ms())
-        assert hub.session.runtime.refusals.rejected["unwrap"] == 1
+            voter = parts_of(edge).trust.directory.lookup(parts_of(hub).me.identity.tag)
+            assert voter is not None and voter.wrap_pub == parts_of(hub).me.keys.wrap_pub
+            assert parts_of(edge).sealing.keyring.key_for("d", VAULT.addr, parts_of(edge).me.clock.now_ms())
+        assert parts_of(hub).records.refusals.rejected["unwrap"] == 1
 
 
 async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
@@ -371,26 +376,25 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         # It has compared its clock: no question but the one below is under way.
-        await until(lambda: bool(edge.session.clock_check.offsets))
-        record = WrapRecord.issue(hub.session.runtime.keys, hub.session.runtime.context.cluster, 1)
-        monkeypatch.setattr(hub.session.runtime, "wrap_record", record.raw)
-        directory = edge.session.runtime.directory
-        voter = hub.session.runtime.identity
+        await until(lambda: bool(parts_of(edge).presence.clock_check.offsets))
+        record = WrapRecord.issue(parts_of(hub).me.keys, parts_of(hub).me.context.cluster, 1)
+        monkeypatch.setattr(parts_of(hub).me, "wrap_record", record.raw)
+        directory = parts_of(edge).trust.directory
+        voter = parts_of(hub).me.identity
         directory.take_wrap(voter.tag, record.raw)
         lost = X25519PrivateKey.generate().public_key().public_bytes_raw()
         directory._identities[voter.tag] = replace(voter, wrap_pub=lost)
         # Only a box uses the wrapping key.
         monkeypatch.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
         with pytest.raises(FrameRejected) as caught:
-            await edge.session.requester.ask(voter, REPORT, AskReport(), WAIT_S)
+            await parts_of(edge).requester.ask(voter, REPORT, AskReport(), WAIT_S)
         assert caught.value.reason == "unwrap"
-        assert hub.session.runtime.refusals.rejected["unwrap"] == 1
+        assert parts_of(hub).records.refusals.rejected["unwrap"] == 1
 
 
 def mesh_store(hub: Node) -> Any:
     """The voter's key store."""
-    assert hub.session.voter.control is not None
-    return hub.session.voter.control.policy_store.tree.store
+    return control_of(hub).policy_store.tree.store
 
 
 @pytest.mark.covers("HG14")
@@ -400,13 +404,13 @@ async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(FLOW).ready(WAIT_S)
         await hub.read(FLOW).ready(WAIT_S)
-        keeper = edge.session.runtime.policy
+        keeper = parts_of(edge).trust.policy
         heard = keeper._heard_ms
         assert heard is not None
-        keeper._heard_ms = edge.session.runtime.clock.mono_ms() - GRACE_MS + 60_000
+        keeper._heard_ms = parts_of(edge).me.clock.mono_ms() - GRACE_MS + 60_000
         edge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
-        keeper._heard_ms = edge.session.runtime.clock.mono_ms() - GRACE_MS - 1000
+        keeper._heard_ms = parts_of(edge).me.clock.mono_ms() - GRACE_MS - 1000
         with pytest.raises(NoQuorum, match="no voter"):
             edge.share(VAULT)
         with pytest.raises(NoQuorum):
@@ -423,8 +427,8 @@ async def test_a_restarted_reader_takes_no_recorded_frame_again(mesh: LocalMesh)
         recorded: list[Message] = []
         async with mesh.node("third") as third:
             await third.read(FLOW).ready(WAIT_S)
-            await third.session.runtime.transport.subscribe(
-                third.session.runtime.subjects.route_any_site("d", FLOW.addr), recorded.append
+            await parts_of(third).connection.transport.subscribe(
+                parts_of(third).connection.subjects.route_any_site("d", FLOW.addr), recorded.append
             )
             edge.graph.publish_many(FLOW, list(range(100)))
             await until(lambda: delivered(third) == 100 and len(recorded) > 0)
@@ -433,7 +437,7 @@ async def test_a_restarted_reader_takes_no_recorded_frame_again(mesh: LocalMesh)
             frames = [message.data for message in recorded]
             for raw in frames:
                 with pytest.raises(FrameRejected) as caught:
-                    third.session.runtime.opener.open_events("d", FLOW.addr, raw)
+                    parts_of(third).sealing.opener.open_events("d", FLOW.addr, raw)
                 assert caught.value.reason == "replay"
             edge.graph.publish(FLOW, 100)
             await until(lambda: delivered(third) == 1)
@@ -458,24 +462,24 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
                 edge.graph.publish(words, canary)
                 await until(lambda: delivered(reader, words) == 1)
                 # What it knows stays with it: a thief forgets nothing, whatever the honest code does.
-                stolen: Keyring = reader.session.runtime.keyring
+                stolen: Keyring = parts_of(reader).sealing.keyring
                 before = dict(stolen._slots)
                 heard: list[bytes] = []
-                subject = reader.session.runtime.subjects.route_any_site("d", words.addr)
+                subject = parts_of(reader).connection.subjects.route_any_site("d", words.addr)
                 await listener.subscribe(subject, lambda message: heard.append(message.data))
                 await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
-                await until(lambda: not reader.session.runtime.grants)
+                await until(lambda: not parts_of(reader).me.grants)
                 for number in range(100):
                     edge.graph.publish(words, f"{canary} {number}")
                     await until(lambda number=number: delivered(hub, words) == number + 2)
                 await until(lambda: len(heard) >= 100)
                 assert all(canary.encode() not in frame for frame in heard)
-                counted = reader.session.runtime.opener.counters().get("epoch", 0)
+                counted = parts_of(reader).sealing.opener.counters().get("epoch", 0)
                 for frame in heard[:100]:
                     stolen._slots |= before
                     with pytest.raises(KeyMissing):
-                        reader.session.runtime.opener.open_events("d", words.addr, frame)
-                assert reader.session.runtime.opener.counters().get("epoch", 0) >= counted
+                        parts_of(reader).sealing.opener.open_events("d", words.addr, frame)
+                assert parts_of(reader).sealing.opener.counters().get("epoch", 0) >= counted
                 assert delivered(reader, words) == 1
             assert lost(hub, words) == {}
         finally:
@@ -491,17 +495,17 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         with pytest.raises(QueueFull, match="edge has 8"):
             for number in range(100):
                 address = route("edge", "greedy", str(number), schema=Schema.int()).address
-                await edge.session.voter_client.ask(KEY_DECLARE, DeclareShreddable(address), WAIT_S)
+                await parts_of(edge).voter_client.ask(KEY_DECLARE, DeclareShreddable(address), WAIT_S)
                 declared += 1
         assert declared == 8
         # Others have their own places, and a full record takes a revocation that replaces every key.
         own = route("hub", "vault", "one", schema=Schema.int()).address
-        await hub.session.voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
-        size = hub.session.runtime.keyring.epochs.size_bytes
+        await parts_of(hub).voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
+        size = parts_of(hub).sealing.keyring.epochs.size_bytes
         monkeypatch.setattr("meshfold.security.epochs.RAISES_BYTES_MAX", size)
         rows = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
         (wide,) = [row.id for row in rows if row.subject == "edge"]
-        before = hub.session.runtime.policy_epoch
+        before = parts_of(hub).trust.policy_epoch
         assert (
             await operator.query(GRANT_REVOKE, RevokeGrant(wide), node="hub")
         ).change.policy_epoch == before + 1

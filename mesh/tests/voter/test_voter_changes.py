@@ -23,6 +23,7 @@ from meshfold.mesh.voter.former_issuers import SERVED_KEY
 from meshfold.mesh.voter.rebuild import rebuild
 from meshfold.security import AT_ONCE, Authority, Capability
 from meshfold.security.voter_list import VoterList
+from node_parts import parts_of
 from separate_folders import LOCK, Machines, founded
 from voting import NAMES, WAIT_S
 from waiting import until
@@ -84,16 +85,16 @@ async def test_a_change_is_refused_if_the_new_majority_would_not_respond(tmp_pat
 
 async def test_a_voter_list_needs_the_root_key_and_a_majority_and_never_goes_back(tmp_path: Path) -> None:
     async with founded(tmp_path, *NAMES) as machines:
-        runtimes = [node.session.runtime for node in machines.nodes.values()]
-        known = runtimes[0].known_voters
-        founding = runtimes[0].known_voters.state()
+        voters = [parts_of(node) for node in machines.nodes.values()]
+        known = voters[0].trust.known_voters
+        founding = voters[0].trust.known_voters.state()
         assert known.current is not None
         await machines.stop(*NAMES[1:])
         proposal = VoterList.propose(machines.root, 1, known.voters, known.current.voters[:2], 0)
         forged = VoterList.propose(Authority.generate(proposal.cluster), 1, known.voters, proposal.voters, 0)
 
         def signed(one: VoterList, *by: int) -> VoterState:
-            signatures = tuple((runtimes[at].keys.node_pub, one.sign(runtimes[at].keys)) for at in by)
+            signatures = tuple((voters[at].me.keys.node_pub, one.sign(voters[at].me.keys)) for at in by)
             return VoterState(replace(one, signatures=signatures).encode())
 
         valid = signed(proposal, 0, 1).current
@@ -180,32 +181,32 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
         await machines.join("hub-2", "edge", "away")
         await machines.stop("away")
         stolen = machines.authority("hub")
-        edge = machines.nodes["edge"].session.runtime
-        now_ms = edge.clock.now_ms()
+        edge = parts_of(machines.nodes["edge"])
+        now_ms = edge.me.clock.now_ms()
         debug = (Capability(Action.DEBUG_READ, ">"),)
         given, forged = (
             stolen.issuer.issue_grant(
                 key, debug, not_before_ms=AT_ONCE, not_after_ms=now_ms + 3_600_000, policy_epoch=0
             )
-            for key in (edge.keys.node_pub, machines.nodes["hub-2"].session.runtime.keys.node_pub)
+            for key in (edge.me.keys.node_pub, parts_of(machines.nodes["hub-2"]).me.keys.node_pub)
         )
         async with machines.operator() as operator:
-            await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(given.raw), WAIT_S)
+            await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(given.raw), WAIT_S)
         async with machines.admin() as admin:
             await admin.add("hub-2")
         async with machines.admin("hub-2") as admin:
             await admin.remove("hub")
         await machines.stop("hub")
-        await until(lambda: stolen.issuer.certificate.grant_pub in edge.book.policy.revoked)
+        await until(lambda: stolen.issuer.certificate.grant_pub in edge.trust.book.policy.revoked)
 
         def may_debug(tag: bytes) -> bool:
-            return edge.book.decide(tag, Action.DEBUG_READ, COUNT.addr).allowed
+            return edge.trust.book.decide(tag, Action.DEBUG_READ, COUNT.addr).allowed
 
-        edge.book.add(forged, now_ms)
+        edge.trust.book.add(forged, now_ms)
         assert not may_debug(forged.tag)
         for node in machines.nodes.values():
             with pytest.raises(FrameRejected):
-                node.session.runtime.directory.admit(
+                parts_of(node).trust.directory.admit(
                     local_identity(stolen, tmp_path, "thief", now_ms, ())[1].raw
                 )
         # It knows only a voter that is gone, and all that it has is from the revoked issuer.
@@ -214,7 +215,7 @@ async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted
         await until(lambda: may_debug(given.tag))
         await flows(machines, "away")
         async with machines.operator("hub-2") as operator:
-            await operator.session.voter_client.ask(GRANT_REVOKE, RevokeGrant(given.hash.hex()), WAIT_S)
+            await parts_of(operator).voter_client.ask(GRANT_REVOKE, RevokeGrant(given.hash.hex()), WAIT_S)
         await until(lambda: not may_debug(given.tag))
 
 
@@ -236,8 +237,8 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         await machines.start(last)
         lost = await edge.control_log.put("app/edge/lost", b"2")
         async with machines.operator() as operator:
-            await operator.session.voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
-        await until(lambda: edge.session.runtime.policy.record.epochs.raises)
+            await parts_of(operator).voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
+        await until(lambda: parts_of(edge).trust.policy.record.epochs.raises)
         await machines.stop(*voters)
         shutil.rmtree(tmp_path / last)
         shutil.move(tmp_path / "backup", tmp_path / last)
@@ -245,14 +246,14 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         found = await asyncio.to_thread(rebuild, machines.context(last), last, LOCK)
         assert found.retired == voters[:-1] and found.last_index < lost
         await machines.start(last)
-        await until(lambda: edge.session.runtime.policy_epoch > 1000)
+        await until(lambda: parts_of(edge).trust.policy_epoch > 1000)
         assert set(await edge.control_log.snapshot("app/edge/")) == {"app/edge/kept"}
         assert await edge.control_log.put("app/edge/next", b"3") > lost
         await machines.join("hub-4", at=last)
         async with machines.admin(last) as admin:
             await admin.add("hub-4")
         await flows(machines, "hub-4")
-        assert not edge.session.runtime.opener.starts.fenced
+        assert not parts_of(edge).sealing.opener.starts.fenced
 
 
 @pytest.mark.slow
@@ -275,17 +276,17 @@ async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_vo
 ) -> None:
     root = AuthorityFolder.open(mesh.state_dir / "authority").root(RootLock.file(mesh.state_dir / "root.key"))
     async with mesh.node("hub"), mesh.node("edge"), mesh.node("operator") as operator:
-        session = operator.session
-        granted = await session.electorate.campaign("line-7", "0" * 16, 60.0)
+        session = parts_of(operator)
+        granted = await session.failover.electorate.campaign("line-7", "0" * 16, 60.0)
         assert isinstance(granted, Granted)
         admin = operator.admin.voters(root)
         await admin.add("edge")
         await admin.remove("hub")
         with pytest.raises(Fenced):
-            await session.electorate.keep_alive(granted.token, WAIT_S)
+            await session.failover.electorate.keep_alive(granted.token, WAIT_S)
     async with mesh.node("edge"), mesh.node("panel") as panel:
         assert await panel.control_log.put("app/panel/x", b"") > granted.token.number
-        assert not panel.session.runtime.known_voters.former_issuers()
+        assert not parts_of(panel).trust.known_voters.former_issuers()
 
 
 @pytest.mark.slow
@@ -298,38 +299,42 @@ async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_the
         shutil.copytree(tmp_path / "hub", tmp_path / "backup")
         with pytest.raises(ConfigError, match="policy is damaged"):
             rebuild(machines.context("hub"), "hub", LOCK, newer_policy=b"PR")
-        edge = machines.nodes["edge"].session.runtime
+        edge = parts_of(machines.nodes["edge"])
         for number in range(2):
             shutil.rmtree(tmp_path / "hub")
             shutil.copytree(tmp_path / "backup", tmp_path / "hub")
-            before = edge.policy.record
+            before = edge.trust.policy.record
             await asyncio.to_thread(
                 rebuild, machines.context("hub"), "hub", LOCK, newer_policy=before.encode()
             )
             await machines.start("hub")
             async with machines.operator() as operator:
-                await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember(f"gone-{number}"), WAIT_S)
-            await until(lambda: edge.policy.record == machines.control("hub").policy_store.record)
-            assert edge.policy.record.revoked > before.revoked
+                await parts_of(operator).voter_client.ask(
+                    MEMBER_RETIRE, WhichMember(f"gone-{number}"), WAIT_S
+                )
+            await until(lambda: edge.trust.policy.record == machines.control("hub").policy_store.record)
+            assert edge.trust.policy.record.revoked > before.revoked
             await flows(machines, "hub")
             await machines.stop("hub")
-        assert "ALARM" not in "".join(edge.problems.lines())
+        assert "ALARM" not in "".join(edge.records.problems.lines())
 
 
 async def test_a_repeated_retirement_changes_the_policy_once_and_the_node_is_not_missed(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        runtime = hub.session.runtime
-        ask = operator.session.voter_client.ask
+        parts = parts_of(hub)
+        ask = parts_of(operator).voter_client.ask
         await edge.share(COUNT).ready(WAIT_S)
         bridge = await operator.read(COUNT).ready(WAIT_S)
         edge.graph.publish(COUNT, 1)
         await until(lambda: bridge.counters["delivered"])
-        await until(lambda: runtime.directory.alive(edge.session.runtime.identity.tag))
-        before = runtime.policy_epoch
+        await until(lambda: parts.trust.directory.alive(parts_of(edge).me.identity.tag))
+        before = parts.trust.policy_epoch
         await asyncio.gather(*(ask(MEMBER_RETIRE, WhichMember("edge"), WAIT_S) for _ in range(3)))
-        assert runtime.policy_epoch == before + 1
-        await until(lambda: operator.session.bridges.incoming[COUNT.address].flow("operator")[0].unknown_tail)
-        monkeypatch.setattr(runtime.directory, "alive", lambda tag: False)
-        assert "edge" not in hub.session.voter.silent_members()
+        assert parts.trust.policy_epoch == before + 1
+        await until(
+            lambda: parts_of(operator).bridges.incoming[COUNT.address].flow("operator")[0].unknown_tail
+        )
+        monkeypatch.setattr(parts.trust.directory, "alive", lambda tag: False)
+        assert "edge" not in parts_of(hub).voter.silent_members()

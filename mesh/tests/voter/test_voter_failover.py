@@ -19,6 +19,7 @@ from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from node_parts import parts_of
 from sealed_routes import signed
 from voting import NAMES, WAIT_S
 from waiting import until
@@ -103,7 +104,9 @@ async def led_once(node: Node, fence: Fence) -> int:
 
 async def leading(node: Node) -> GroupRow:
     """The group's line, from whoever proves that it leads."""
-    return await insist(lambda: node.session.voter_client.ask_once(GROUP_LEADER, GroupName("control"), ASK_S))
+    return await insist(
+        lambda: parts_of(node).voter_client.ask_once(GROUP_LEADER, GroupName("control"), ASK_S)
+    )
 
 
 async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_catches_up(
@@ -127,16 +130,16 @@ async def test_when_the_leading_voter_is_killed_another_decides_and_the_first_ca
             async with three.node("outsider"):
                 pass
             grant = signed(three, "outsider", SECRET.address)
-            await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
+            await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
             async with three.node("outsider") as reader:
                 got: Any = reader.read(SECRET)
                 await got.ready(WAIT_S)
                 edge.graph.publish(SECRET, f"turn {turn}")
                 await until(lambda got=got: got.counters["delivered"] == 1)
-                await operator.session.voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
+                await parts_of(operator).voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
                 # The members take it: a majority has signed it.
-                await until(lambda reader=reader: not reader.session.runtime.grants)
-                await until(lambda gone=grant.hash: gone in edge.session.runtime.policy.record.revoked)
+                await until(lambda reader=reader: not parts_of(reader).me.grants)
+                await until(lambda gone=grant.hash: gone in parts_of(edge).trust.policy.record.revoked)
             await processes.start(str(before.leader))
             # The one that came back has everything: it leads now, by the operator's word or by itself.
             await to_lead(operator, str(before.leader))
@@ -153,7 +156,7 @@ async def to_lead(operator: Node, name: str) -> None:
     async with asyncio.timeout(WAIT_S):
         while (await leading(operator)).leader != name:
             with contextlib.suppress(MeshfoldError):
-                await operator.session.voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
+                await parts_of(operator).voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
 
 
 async def test_a_voter_that_stands_still_loses_the_lead_and_its_leases_with_it(

@@ -14,6 +14,7 @@ from meshfold.mesh.member.enrolment.invites import Invites
 from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, WhichMember
 from meshfold.mesh.transport.broker import EmbeddedServer
+from node_parts import parts_of
 from separate_folders import LOCK, founded
 from voting import NAMES, WAIT_S
 from waiting import until
@@ -27,7 +28,7 @@ async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -
         await machines.stop("hub")
         for leader in NAMES[1:]:
             await machines.lead(leader)
-            assert (await machines.nodes["guest"].session.credentials._ask_keys(WAIT_S)).login
+            assert (await parts_of(machines.nodes["guest"]).presence.credentials._ask_keys(WAIT_S)).login
 
 
 @pytest.mark.slow
@@ -39,8 +40,8 @@ async def test_a_token_outlives_the_voter_that_made_it_and_is_used_once_over_all
         offer = Invites(machines.authority("hub")).offer(token.id)
         async with machines.operator() as operator:
             with pytest.raises(GrantDenied):
-                await operator.session.voter_client.ask(INVITE_PUT, PutInvite(offer.invite), WAIT_S)
-            await operator.session.voter_client.ask(INVITE_PUT, offer, WAIT_S)
+                await parts_of(operator).voter_client.ask(INVITE_PUT, PutInvite(offer.invite), WAIT_S)
+            await parts_of(operator).voter_client.ask(INVITE_PUT, offer, WAIT_S)
         await machines.stop("hub")
         await machines.lead("hub-2")
         joined = await join(token.encode(), tmp_path / "guest")
@@ -64,7 +65,7 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(tmp_pa
         await machines.stop("guest")
         await machines.lead("hub-2")
         async with machines.operator("hub-3") as operator:
-            await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("guest"), WAIT_S)
+            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, WhichMember("guest"), WAIT_S)
         await until(lambda: "logins" in machines.control("hub-3").log.state.values)
         await machines.stop(*NAMES)
         machines.server.stop()

@@ -33,6 +33,7 @@ from meshfold.mesh.protocol.voters import (
     SetGrace,
 )
 from meshfold.security import Identity, PolicyRecord, Raise
+from node_parts import parts_of
 from sealed_routes import signed
 from voting import NAMES, WAIT_S, Voters
 from waiting import until
@@ -62,8 +63,8 @@ async def test_three_voters_keep_one_log_and_the_same_keys(voters: Voters) -> No
     assert await holding(voters, stock)
     record: PolicyRecord = control.policy_store.record
     assert len(record.signatures) >= 2
-    members = voters.nodes[leader].session.runtime.directory
-    record.verify(record.cluster, {one.tag: one for one in voters.nodes[leader].session.runtime.voters})
+    members = parts_of(voters.nodes[leader]).trust.directory
+    record.verify(record.cluster, {one.tag: one for one in parts_of(voters.nodes[leader]).trust.voters})
     assert members.lookup(record.signatures[0][0]) is not None
 
 
@@ -72,7 +73,7 @@ async def test_voters_that_are_told_to_step_down_take_turns(three: LocalMesh, vo
     async with three.node("operator") as operator, asyncio.timeout(WAIT_S):
         while len(led) < len(NAMES):
             with contextlib.suppress(MeshfoldError):
-                await operator.session.voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
+                await parts_of(operator).voter_client.ask_once(GROUP_STEP_DOWN, StepDown("control"), ASK_S)
             led.add(await voters.leader())
     assert led == set(NAMES)
 
@@ -107,8 +108,8 @@ async def test_members_read_and_write_over_any_voter(voters: Voters) -> None:
 async def revoked(voters: Voters, operator: Node, name: str) -> bytes:
     """Revoke a grant of `name`, by whoever leads; its hash."""
     grant = signed(voters.mesh, name, SECRET.address)
-    await operator.session.voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
-    await operator.session.voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
+    await parts_of(operator).voter_client.ask(GRANT_ISSUE, IssueGrant(grant.raw), ASK_S)
+    await parts_of(operator).voter_client.ask(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), ASK_S)
     return grant.hash
 
 
@@ -123,11 +124,11 @@ async def test_one_of_three_may_be_away_and_two_may_not(
         second = await voters.leader()
         record = voters.control(second).policy_store.record
         assert gone in record.revoked and second != first
-        await until(lambda: gone in operator.session.runtime.policy.record.revoked)
+        await until(lambda: gone in parts_of(operator).trust.policy.record.revoked)
         # The members take it because a majority signed it, and would not without.
         alone = replace(record, log_index=record.log_index + 1, signatures=record.signatures[:1])
         with pytest.raises(FrameRejected) as caught:
-            operator.session.policy_sync.take(alone.encode())
+            parts_of(operator).policy_sync.take(alone.encode())
         assert caught.value.reason == "sig"
 
         (third,) = set(NAMES) - {first, second}
@@ -139,7 +140,7 @@ async def test_one_of_three_may_be_away_and_two_may_not(
         ]
         for call, request in changes:
             with pytest.raises(NoQuorum) as nobody:
-                await operator.session.voter_client.ask(call, request, 1.0)
+                await parts_of(operator).voter_client.ask(call, request, 1.0)
             assert "start the voters that are away" in str(nobody.value)
         store = voters.control(second).policy_store
         with pytest.raises((NoQuorum, NotLeader)):
@@ -154,7 +155,7 @@ async def test_one_of_three_may_be_away_and_two_may_not(
 
 async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Voters) -> None:
     async with voters.mesh.node("operator") as operator:
-        ask = operator.session.voter_client.ask
+        ask = parts_of(operator).voter_client.ask
         first = await voters.leader()
         away = next(name for name in NAMES if name != first)
         async with voters.mesh.node("outsider"):
@@ -185,7 +186,7 @@ async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(vot
     control = voters.control(leader)
     store = control.policy_store
     other = next(name for name in NAMES if name != leader)
-    session = voters.nodes[leader].session
+    session = parts_of(voters.nodes[leader])
     record = store.record
     one = replace(record, policy_epoch=record.policy_epoch + 1, log_index=record.log_index + 1, signatures=())
     two = replace(one, decided=((bytes(8), bytes(8)),))
@@ -193,7 +194,7 @@ async def test_a_voter_signs_one_record_of_a_rank_and_the_next_goes_above_it(vot
     async def ask(proposed: PolicyRecord) -> PolicySignature:
         request = SignPolicy(proposed.encode(), VoterState().encode(), {})
         return await session.requester.ask(
-            voters.nodes[other].session.runtime.identity, POLICY_SIGN, request, WAIT_S
+            parts_of(voters.nodes[other]).me.identity, POLICY_SIGN, request, WAIT_S
         )
 
     assert (await ask(one)).signature
@@ -216,11 +217,11 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
     other, third = (name for name in NAMES if name != leader)
     record = voters.control(leader).policy_store.record
     following = replace(record, log_index=record.log_index + 1, signatures=())
-    told = voters.nodes[other].session.runtime.identity
+    told = parts_of(voters.nodes[other]).me.identity
 
     async def ask(by: Node, proposed: PolicyRecord) -> PolicySignature:
         request = SignPolicy(proposed.encode(), VoterState().encode(), {})
-        return await by.session.requester.ask(told, POLICY_SIGN, request, WAIT_S)
+        return await parts_of(by).requester.ask(told, POLICY_SIGN, request, WAIT_S)
 
     with pytest.raises(NotLeader):
         await ask(voters.nodes[third], following)
@@ -236,7 +237,7 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
             await voters.while_leading(leader, ask, voters.nodes[leader], proposed)
         assert caught.value.reason == reason
     async with voters.mesh.node("edge") as edge:
-        leading = voters.nodes[leader].session.runtime.identity
+        leading = parts_of(voters.nodes[leader]).me.identity
         for call, asked in (
             (POLICY_SIGN, SignPolicy(b"", VoterState().encode(), {})),
             (VOTER_KEYS, KeyNames(["root/d/0"])),
@@ -246,7 +247,7 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
             (VOTER_GRACE, SetGrace(60)),
         ):
             with pytest.raises(GrantDenied):
-                await voters.while_leading(leader, edge.session.requester.ask, leading, call, asked, WAIT_S)
+                await voters.while_leading(leader, parts_of(edge).requester.ask, leading, call, asked, WAIT_S)
 
 
 async def test_a_voter_whose_votes_are_lost_does_not_vote_again(voters: Voters) -> None:
@@ -266,7 +267,7 @@ async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_que
     monkeypatch.setattr(credentials, "KEYS_ASK_S", 0.05)
     asked = list[str]()
     for node in voters.nodes.values():
-        responder = node.session.responder
+        responder = parts_of(node).responder
         answer = responder._served[CHALLENGE.name].handler
 
         async def slowly(asker: Identity, request: Nothing, answer: Any = answer) -> Any:
@@ -276,7 +277,7 @@ async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_que
 
         responder.serve(CHALLENGE, slowly)
     async with voters.mesh.node("edge") as edge:
-        assert edge.session.heartbeats.running
+        assert parts_of(edge).presence.heartbeats.running
     # Three voters, and each question waits twice as long as the one before.
     assert len(asked) < 40
 

@@ -16,6 +16,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.queues import QUEUE_LEASE, QUEUE_SHOW, LeaseQuery, ShowQueue
 from meshfold.mesh.telemetry.metrics import render
 from meshfold.security import Capability, Caveat, CaveatKind
+from node_parts import parts_of
 from waiting import WAIT_S, until
 from working import LEASE_S, collect, worker
 
@@ -117,7 +118,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
             await a.queue("jobs", JOBS).consumer("unknown").areceive()
         with pytest.raises(SchemaMismatch):
             await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
-        host = hub.session.failover.queues.host_of("jobs")
+        host = parts_of(hub).failover.queues.host_of("jobs")
         with pytest.raises(GrantDenied):
             await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", b"", 1, 0, b""), WAIT_S)
         with pytest.raises(GrantDenied):
@@ -176,10 +177,10 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
         await job.nack(retryable=False, reason="secret")
         for node, reason in ((hub, "consumers, attempt 1: secret"), (late, "")):
-            found = await node.session.failover.queues.host_of("jobs").snapshot(WAIT_S)
+            found = await parts_of(node).failover.queues.host_of("jobs").snapshot(WAIT_S)
             assert [one.reason for one in found.dead_letters] == [reason]
         for name in ("jobs", "unknown"):
             with pytest.raises(GrantDenied, match="may not see queues"):
-                await blind.session.requester.ask(
-                    a.session.runtime.identity, QUEUE_SHOW, ShowQueue(name), WAIT_S
+                await parts_of(blind).requester.ask(
+                    parts_of(a).me.identity, QUEUE_SHOW, ShowQueue(name), WAIT_S
                 )

@@ -31,6 +31,7 @@ from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
 from meshfold.ops.cli.why import cause_lines, silent_in
 from meshfold.security import Capability
+from node_parts import parts_of
 from storing import eventually, grant, read_all, restart_server, values
 from voting import NAMES
 from waiting import WAIT_S, until
@@ -89,7 +90,7 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
         term = (await first.ready(WAIT_S)).term("main")
         assert term is not None
         await term.commit()
-        await a.session.electorate.resign(term.lease.token)
+        await parts_of(a).failover.electorate.resign(term.lease.token)
         second = b.singleton("totals", lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
         await until(lambda: second.running)
@@ -239,7 +240,7 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
         term = vars(first.term("main"))
         await until(lambda: term["_trimmed_seq"])
         before = term["_trimmed_seq"]
-        await operator.session.voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
+        await parts_of(operator).voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
         await until(lambda: term["_trimmed_seq"] > before)
         await first.close()
         async with worker(mesh, "b") as b:
@@ -272,8 +273,8 @@ async def test_a_trace_continues_through_work(
         else:
             a.singleton("totals", lease=LEASE_S)(add_up)
         await until(lambda: totals)
-        spans = [one for node in (hub, a) for one in node.session.runtime.recorder.kept()]
-        (made,) = [one for one in a.session.runtime.recorder.kept() if one.event == totals[0].id]
+        spans = [one for node in (hub, a) for one in parts_of(node).records.recorder.kept()]
+        (made,) = [one for one in parts_of(a).records.recorder.kept() if one.event == totals[0].id]
         assert made.trace == cause.trace and made.parent in {one.span for one in spans}
         assert cause.time <= made.start <= time.time_ns()
 
@@ -291,7 +292,7 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
         journal = vars(term)["_journal"]
-        assert await a.session.durable.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
+        assert await parts_of(a).durable.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
         await first.close()
         hub.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))
@@ -336,7 +337,7 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
         totals = collect(b, TOTALS)
         b.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) == 20 and all(work.running for work in works))
-        leader = await b.session.voter_client.ask(GROUP_LEADER, GroupName("control"), WAIT_S)
+        leader = await parts_of(b).voter_client.ask(GROUP_LEADER, GroupName("control"), WAIT_S)
         await voters[str(leader.leader)].__aexit__(None, None, None)
         await works[0].close()
         b.graph.publish_many(source, list(range(20)))
@@ -383,8 +384,8 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
             await eventually(lambda: sorted(values(late)) == [1, 3, 6])
         # A reader that had them does not need their keys.
         await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
-        runtime = b.session.runtime
-        await eventually(lambda: runtime.keyring.epochs.vector((), runtime.clock.now_ms())[0])
+        parts = parts_of(b)
+        await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
         hub.graph.publish(NUMBERS, 4)
         await eventually(lambda: len(totals) >= 4)
         assert values(totals) == [1, 3, 6, 10]
@@ -423,14 +424,14 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         await a.read(numbers).ready(WAIT_S)
         work = a.singleton("first", lease=WAIT_S)(lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS))
         totals = collect(hub, TOTALS)
-        tag = edge.session.runtime.identity.tag
+        tag = parts_of(edge).me.identity.tag
         # The cause of the output is then retained nowhere.
         edge.graph.publish_many(numbers, [1] + [0] * 20)
         await until(lambda: totals and a.read(numbers).counters["delivered"])
         await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
         with monkeypatch.context() as cut:
-            cut.setattr(edge.session.runtime.transport, "send", lambda *_, **__: None)
-            await until(lambda: all(one.session.runtime.directory.silent(tag) for one in (hub, a)))
+            cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
+            await until(lambda: all(parts_of(one).trust.directory.silent(tag) for one in (hub, a)))
             (row,) = (row for row in (await a.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task)
             assert row.ended and row.unknown_tail > 0
             assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}
@@ -460,7 +461,7 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
         hub.share(NUMBERS, contract="at_least_once")
         work = a.singleton("copy", lease=WAIT_S)(lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS))
         await work.ready(WAIT_S)
-        await until(lambda: a.session.failover.terms())
+        await until(lambda: parts_of(a).failover.terms())
         assert (await a.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
 
 
@@ -511,10 +512,10 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
             first, second = [
                 await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
             ]
-            monkeypatch.setattr(a.session.durable.committer.store, "write", full)
+            monkeypatch.setattr(parts_of(a).durable.committer.store, "write", full)
             totals = collect(hub, TOTALS)
             hub.graph.publish(NUMBERS, 1)
-            await eventually(lambda: totals and "disk is full" in str(a.session.runtime.problems.lines()))
+            await eventually(lambda: totals and "disk is full" in str(parts_of(a).records.problems.lines()))
             await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
             hub.graph.publish(NUMBERS, 2)
             await eventually(lambda: second.running and not first.running)

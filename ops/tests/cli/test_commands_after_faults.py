@@ -15,6 +15,7 @@ from meshfold.mesh.protocol.problem import Kind
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.security import Capability
+from node_parts import parts_of
 from reporting import found_at
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
@@ -33,7 +34,7 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
         edge.graph.publish(LEVEL, 7)
         await until(lambda: hub.graph.latest(LEVEL) is not None)
         await killed(edge)
-        await until(lambda: hub.session.voter.silent_members() == ["edge"])
+        await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
         top, show, latest = await asyncio.gather(
             command(mesh, "top"), *(command(mesh, "route", verb, LEVEL.text) for verb in ("show", "latest"))
         )
@@ -53,7 +54,7 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
         ]
         assert (await command(mesh, "leader", "ratio")).out.startswith("a leads ratio")
         await store(edge, shared, [0, 1])
-        await eventually(lambda: a.session.failover.task_rows()[0].counters["failed"])
+        await eventually(lambda: parts_of(a).failover.task_rows()[0].counters["failed"])
         await first.close()
         await eventually(lambda: second.running)
         assert "ratio/main: 1 exceptions" in await found_at(b, Kind.TASKS)
@@ -73,7 +74,7 @@ async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attemp
     seen: list[list[str]] = []
 
     async def fail(_: Any) -> None:
-        seen.append(hub.session.runtime.problems.lines())
+        seen.append(parts_of(hub).records.problems.lines())
         raise StoreUnavailable("no leader")
 
     async with mesh.node("hub") as hub:

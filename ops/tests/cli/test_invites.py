@@ -12,6 +12,7 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.member.enrolment.join_client import join
 from meshfold.ops.cli.app import app
 from meshfold.security.join import JoinToken
+from node_parts import parts_of
 from separate_folders import Machines, founded
 from typer.testing import CliRunner
 from waiting import until
@@ -28,8 +29,8 @@ async def test_a_node_owns_the_routes_of_the_owners_in_its_invite(tmp_path: Path
     async with founded(tmp_path, "hub") as machines:
         await join(await invite(machines, "edge", "--owner", "kiln", "--owner", "press"), tmp_path / "edge")
         await machines.start("edge")
-        book = machines.nodes["hub"].session.runtime.book
-        tag = machines.nodes["edge"].session.runtime.identity.tag
+        book = parts_of(machines.nodes["hub"]).trust.book
+        tag = parts_of(machines.nodes["edge"]).me.identity.tag
         for owner in ("edge", "kiln", "press", "other"):
             assert book.decide(tag, Action.OWN, Address.of(owner, "oil", "bar")).allowed == (owner != "other")
 
@@ -41,7 +42,7 @@ async def test_metrics_tell_when_the_issuer_and_the_first_fleet_expire(
     async with founded(tmp_path, "hub") as machines:
 
         def expires_ms(kind: str) -> object:
-            return machines.nodes["hub"].session.voter.expires_ms.get(kind)
+            return parts_of(machines.nodes["hub"]).voter.expires_ms.get(kind)
 
         await until(lambda: expires_ms("issuer"))
         assert expires_ms("issuer") == machines.authority("hub").issuer.certificate.not_after_ms

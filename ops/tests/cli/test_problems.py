@@ -17,6 +17,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold.mesh.protocol.problem import LISTED_MAX, Kind
 from meshfold.ops.cli.node_run import _with_traceback
+from node_parts import control_of, parts_of
 from reporting import found_at, told_by
 from separate_folders import founded
 from voting import WAIT_S
@@ -28,18 +29,18 @@ async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
 ) -> None:
     monkeypatch.setattr("meshfold.mesh.member.audit_log.WRITE_S", 0.01)
     async with mesh.node("hub") as hub:
-        audit = hub.session.runtime.audit
-        write = hub.session.runtime.audit._append
+        audit = parts_of(hub).records.audit
+        write = parts_of(hub).records.audit._append
 
         def full(data: bytes) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
         monkeypatch.setattr(audit, "_append", full)
         audit.note("", "test", "", True, "")
-        await until(lambda: bool(hub.session.runtime.problems.lines()))
+        await until(lambda: bool(parts_of(hub).records.problems.lines()))
         assert await told_by(hub) == ["hub: the audit log cannot be written: No space left on device"]
         monkeypatch.setattr(audit, "_append", write)
-        await until(lambda: not hub.session.runtime.problems.lines())
+        await until(lambda: not parts_of(hub).records.problems.lines())
         assert await told_by(hub) == []
 
 
@@ -47,8 +48,8 @@ async def test_voters_that_did_not_answer_are_one_problem_and_none_once_they_do(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        credentials = edge.session.credentials
-        ask = edge.session.credentials._ask_keys
+        credentials = parts_of(edge).presence.credentials
+        ask = parts_of(edge).presence.credentials._ask_keys
         asked = list[int]()
 
         async def nobody(_: float) -> dict[str, object]:
@@ -58,11 +59,11 @@ async def test_voters_that_did_not_answer_are_one_problem_and_none_once_they_do(
         monkeypatch.setattr(credentials, "_ask_keys", nobody)
         for times in (1, 2, 3):
             credentials.refresh_soon()
-            await until(lambda: len(asked) >= times and bool(edge.session.runtime.problems.lines()))  # noqa: B023
+            await until(lambda: len(asked) >= times and bool(parts_of(edge).records.problems.lines()))  # noqa: B023
         assert len(await told_by(edge)) == 1
         monkeypatch.setattr(credentials, "_ask_keys", ask)
         credentials.refresh_soon()
-        await until(lambda: not edge.session.runtime.problems.lines())
+        await until(lambda: not parts_of(edge).records.problems.lines())
 
 
 async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_nothing_unknown_when_it_is_back(
@@ -76,14 +77,14 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
         await until(lambda: hub.read(level).counters["delivered"] == 1)
 
         def tail() -> int:
-            return sum(row.unknown_tail for row in hub.session.bridges.incoming[level.address].flow("hub"))
+            return sum(row.unknown_tail for row in parts_of(hub).bridges.incoming[level.address].flow("hub"))
 
         def nothing(*_: object, **__: object) -> None:
             """The way out of the edge is cut; what is sent to it arrives."""
 
         with monkeypatch.context() as cut:
-            cut.setattr(edge.session.runtime.transport, "send", nothing)
-            await until(lambda: hub.session.voter.silent_members() == ["edge"])
+            cut.setattr(parts_of(edge).connection.transport, "send", nothing)
+            await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
             flow = await operator.audit_flow()
             assert flow.silent == ["edge: it fell silent"] and flow.routes[0].silent
             assert tail() > 0
@@ -97,8 +98,7 @@ async def test_a_voter_whose_log_cannot_be_written_is_named(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with mesh.node("hub") as hub:
-        assert hub.session.voter.control is not None
-        monkeypatch.setattr(hub.session.voter.control.log, "disk_trouble", lambda: "the disk takes nothing")
+        monkeypatch.setattr(control_of(hub).log, "disk_trouble", lambda: "the disk takes nothing")
         assert await told_by(hub) == [
             "voter hub takes no part: the disk takes nothing; make room, or replace the disk"
         ]
@@ -113,23 +113,23 @@ async def test_status_ends_with_1_while_there_is_a_problem_and_sends_nobody_to_i
     async with mesh.node("edge") as edge:
         assert (await command(mesh, "status")).code == 0
         await hub.__aexit__(None, None, None)
-        edge.session.credentials.refresh_soon()
-        await until(lambda: bool(edge.session.runtime.problems.lines()))
+        parts_of(edge).presence.credentials.refresh_soon()
+        await until(lambda: bool(parts_of(edge).records.problems.lines()))
         assert not any("meshfold status" in one for one in await told_by(edge))
         async with mesh.node("hub") as again:
-            edge.session.credentials.refresh_soon()
-            await until(lambda: not edge.session.runtime.problems.lines())
-            again.session.runtime.problems.report("test", "somebody has to act")
+            parts_of(edge).presence.credentials.refresh_soon()
+            await until(lambda: not parts_of(edge).records.problems.lines())
+            parts_of(again).records.problems.report("test", "somebody has to act")
             done = await command(mesh, "status")
             assert done.code == 1 and "problem: hub: somebody has to act" in done.out
-            again.session.runtime.problems.clear("test")
+            parts_of(again).records.problems.clear("test")
             assert (await command(mesh, "status")).code == 0
 
 
 async def test_problems_are_bounded(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         for number in range(PROBLEMS_MAX + 5):
-            hub.session.runtime.problems.report(str(number), f"problem {number}")
+            parts_of(hub).records.problems.report(str(number), f"problem {number}")
         told = await told_by(hub)
         assert (len(told), told[0]) == (LISTED_MAX + 1, "hub: problem 5")
         assert (
@@ -146,7 +146,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
     async with founded(tmp_path, "hub") as machines:
         await machines.join("done", "late", "lost")
         keys = {
-            name: f"expected/{one.session.runtime.identity.tag.hex()}" for name, one in machines.nodes.items()
+            name: f"expected/{parts_of(one).me.identity.tag.hex()}" for name, one in machines.nodes.items()
         }
 
         def expected() -> set[str]:
@@ -161,14 +161,14 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
             await machines.stop(name)
         await machines.start("hub")
         hub = machines.nodes["hub"]
-        assert hub.session.voter.silent_members() == ["late", "lost"]
+        assert parts_of(hub).voter.silent_members() == ["late", "lost"]
         await machines.start("late")
-        await until(lambda: hub.session.voter.silent_members() == ["lost"])
+        await until(lambda: parts_of(hub).voter.silent_members() == ["lost"])
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
             assert "lost: it fell silent" in (await operator.audit_flow()).silent
-            await operator.session.voter_client.ask(MEMBER_RETIRE, WhichMember("lost"), WAIT_S)
-        await until(lambda: expected() == {"late"} and not hub.session.voter.silent_members())
+            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, WhichMember("lost"), WAIT_S)
+        await until(lambda: expected() == {"late"} and not parts_of(hub).voter.silent_members())
 
 
 async def test_a_reader_is_not_shown_as_the_owner_of_a_route(mesh: LocalMesh) -> None:
@@ -193,14 +193,14 @@ async def test_a_node_whose_app_has_failed_is_missed_and_the_voter_says_why(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def app(node: Node, stop: asyncio.Event) -> None:
-        await until(lambda: hub.session.runtime.directory.alive(node.session.runtime.identity.tag))
+        await until(lambda: parts_of(hub).trust.directory.alive(parts_of(node).me.identity.tag))
         raise FileNotFoundError("no device")
 
     monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", lambda *_: None)
     async with mesh.node("hub") as hub:
         with pytest.raises(RuntimeError, match="the app failed: no device"):
             await run_node(mesh.node("edge"), _with_traceback(app))
-        await until(lambda: hub.session.voter.silent_members() == ["edge"])
+        await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
         assert "edge has failed and ended: its app: RuntimeError: the app failed" in str(await told_by(hub))
 
 

@@ -18,6 +18,7 @@ from meshfold.ops.cli.status import status_of
 from meshfold.ops.cli.top import Sampler
 from meshfold.ops.console.parts import MeshPart
 from meshfold.ops.console.survey import Survey
+from node_parts import parts_of
 from waiting import until
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
@@ -45,11 +46,11 @@ def named(*lines: str) -> set[str]:
 
 async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        await until(lambda: hub.session.runtime.directory.alive(bytes.fromhex(edge.id)))
+        await until(lambda: parts_of(hub).trust.directory.alive(bytes.fromhex(edge.id)))
         assert not named(*(await status_of(operator)).problems)
         edge.graph.problems.report("database", "the database refuses the login", fix="renew the password")
-        edge.session.runtime.problems.report("test", "the audit log is lost")
-        monkeypatch.setattr(edge.session.reporter, "_disk", lambda: Disk(2**20, 2**30))
+        parts_of(edge).records.problems.report("test", "the audit log is lost")
+        monkeypatch.setattr(parts_of(edge).reporter, "_disk", lambda: Disk(2**20, 2**30))
         with edge.graph.stream(LEVEL), Network(edge.graph, "plant") as net:
             edge.graph.publish_many(LEVEL, range(500))
             net.add("historian", insert, on_failure=Stop())

@@ -13,6 +13,7 @@ from meshfold.mesh.protocol.problem import Kind
 from meshfold.mesh.store import DurableLog
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.mesh.store.sender import Sender
+from node_parts import parts_of
 from reporting import found_at
 from storing import COUNTS, eventually, store
 from waiting import WAIT_S, until
@@ -34,13 +35,13 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
         stream = hub.graph.stream(COUNTS, capacity=2, overflow="block")
         reader = await hub.read(COUNTS, since="first").ready(WAIT_S)
         await until(
-            lambda: reader.counters["held"] and hub.session.bridges.readers()[0].flow("hub")[0].behind_s
+            lambda: reader.counters["held"] and parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s
         )
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text)):
             assert " s behind" in (await command(mesh, *words)).out, words
         assert f"hub reads {COUNTS.text} " in await found_at(hub, Kind.BACKLOG)
         assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
-        await eventually(lambda: not hub.session.bridges.readers()[0].flow("hub")[0].behind_s)
+        await eventually(lambda: not parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
 
 
 async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
@@ -52,7 +53,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
-            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0].behind_s)
+            COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
         )
         stamp = DurableLog.stamp
         # As if the event had waited in the outbox for 30 s.
@@ -80,7 +81,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         shared = await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
-            COUNTS, lambda _: ages.append(hub.session.bridges.readers()[0].flow("hub")[0].behind_s)
+            COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
         )
         monkeypatch.setattr(DurableLog, "stamp", lambda *args: (now := stamp(*args)) and now - (30_000 << 16))
         for number in range(3):
@@ -103,7 +104,7 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
-        reader = hub.session.bridges.readers()[0]
+        reader = parts_of(hub).bridges.readers()[0]
         silent.set()
         await eventually(lambda: reader.flow("hub")[0].behind_unknown)
         assert "reads the store an unknown time behind" in (await command(mesh, "audit", "flow")).out
@@ -154,5 +155,5 @@ async def test_the_queue_of_a_stream_is_a_backlog_and_skipped_events_are_not_los
         await until(lambda: stream.counters.offered == 500)
         assert "500 waiting, 0 lost" in (await command(mesh, "route", "show", LEVEL.text)).out
         assert json.loads((await command(mesh, "top", "--json")).out)["routes"][0]["lag"] == 500
-        await eventually(lambda: hub.session.bridges.readers()[0].flow("hub")[0].rate_hz < 500)
+        await eventually(lambda: parts_of(hub).bridges.readers()[0].flow("hub")[0].rate_hz < 500)
         assert f"500 events of {LEVEL.text} wait in a stream of hub" in await found_at(hub, Kind.BACKLOG)

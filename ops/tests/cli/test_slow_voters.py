@@ -12,6 +12,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
 from meshfold.mesh.protocol.leaders import GroupState
 from meshfold.ops.cli.status import Status, screen_of, status_of
+from node_parts import parts_of
 from waiting import until
 
 
@@ -23,13 +24,13 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
 
     monkeypatch.setattr("meshfold.mesh.protocol.findings.LEADERLESS_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        hub.session.responder.serve(ELECTION_CAMPAIGN, never)
+        parts_of(hub).responder.serve(ELECTION_CAMPAIGN, never)
         with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):
             await edge.query(
                 ELECTION_CAMPAIGN, Campaign("line", "0" * 16, 1.0), node="hub", timeout=0.0999649
             )
         campaign = asyncio.ensure_future(edge.election("line").campaign())
-        await until(edge.session.electorate.campaigns)
+        await until(parts_of(edge).failover.electorate.campaigns)
         screen = "\n".join(screen_of(await status_of(operator), 200, 50))
         await end_jobs((campaign,))
         assert "line: leader unknown, waiting to lead: edge" in screen
@@ -47,11 +48,11 @@ async def test_status_names_no_leader_whose_lease_has_ended_at_its_node(mesh: Lo
         async with mesh.node("edge") as edge:
             lease = await edge.election("line").campaign(lease=60.0)
             assert await leaders() == ["edge"]
-            hub.session.responder.serve(ELECTION_RESIGN, unanswered)
+            parts_of(hub).responder.serve(ELECTION_RESIGN, unanswered)
             await lease.resign()
             assert await leaders() == []
         async with mesh.node("edge") as edge:
-            await until(lambda: hub.session.runtime.directory.alive(bytes.fromhex(edge.id)))
+            await until(lambda: parts_of(hub).trust.directory.alive(bytes.fromhex(edge.id)))
             assert await leaders() == [], "nor after a restart"
         assert (await operator.election("line").leader()) is not None, "the voter has not heard of it"
 

@@ -25,6 +25,7 @@ from meshfold.ops.console.listener import listen_on
 from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Schedule
 from meshfold.ops.console.server import serve
 from msgspec.structs import replace
+from node_parts import parts_of
 from storing import COUNTS
 from waiting import WAIT_S, until
 
@@ -210,7 +211,7 @@ async def test_nodes_stay_on_the_page_while_no_voter_answers(mesh: LocalMesh) ->
             await voter.aclose()
             await survey(lambda found: "hub" in found["mesh"]["silent"])
             # The survey has asked before us, so it has given up when we have.
-            asking = asyncio.create_task(node.session.discovery.everyone())
+            asking = asyncio.create_task(parts_of(node).presence.discovery.everyone())
             seen = await survey(lambda _: asking.done())
             assert not asking.result().complete and seen["mesh"]["nodes"] == ["edge", "hub"]
 

@@ -20,8 +20,11 @@ from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.records import Credit, decode
+from meshfold.security import GrantBook, Opener
 
 __all__ = ("HEARTBEATS_MISSED_MAX", "READERS_MAX", "CreditReceiver", "RemoteCredit")
 
@@ -150,9 +153,21 @@ class RemoteCredit:
 class CreditReceiver:
     """Receives the credit frames of one shared route, and checks who sent them."""
 
-    def __init__(self, runtime: Runtime, route: Route[object]) -> None:
+    def __init__(
+        self,
+        me: ThisNode,
+        book: GrantBook,
+        opener: Opener,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        route: Route[object],
+    ) -> None:
         self.credit = RemoteCredit()
-        self._runtime = runtime
+        self._me = me
+        self._book = book
+        self._opener = opener
+        self._connection = connection
+        self._refusals = refusals
         self._address = route.addr
         self._changed: Callable[[], None] = lambda: None
         self._subscription: Subscribed | None = None
@@ -160,34 +175,33 @@ class CreditReceiver:
     async def start(self, changed: Callable[[], None]) -> None:
         """Subscribe. `changed` is called when more may be sent."""
         self._changed = changed
-        subject = self._runtime.subjects.route_any_site("c", self._address)
-        self._subscription = await self._runtime.transport.subscribe(subject, self._on_message)
+        subject = self._connection.subjects.route_any_site("c", self._address)
+        self._subscription = await self._connection.transport.subscribe(subject, self._on_message)
 
     def _may_read(self, tag: bytes) -> bool:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN)
-        return self._runtime.book.allows_any(tag, actions, self._address)
+        return self._book.allows_any(tag, actions, self._address)
 
     def _on_message(self, message: Message) -> None:
-        runtime = self._runtime
         try:
             # A frame is bound to its subject, but the broker chooses the subscription that gets it.
             if message.subject.split(".", 4)[-1] != self._address.text:
                 raise FrameRejected("route", "the subject of another route")
-            opened = runtime.opener.open_members(message.data, message.subject)
+            opened = self._opener.open_members(message.data, message.subject)
             if opened.header.kind != FrameKind.CREDIT:
                 raise FrameRejected("kind", opened.header.kind.name)
             credit = decode(opened.body, Credit)
             sender = opened.sender
             if not self._may_read(sender.tag):
                 raise FrameRejected("grant", f"{sender.name} may not read {self._address.short}")
-            if (credit.producer, credit.incarnation) != (runtime.identity.tag, runtime.graph.incarnation):
+            if (credit.producer, credit.incarnation) != (self._me.identity.tag, self._me.graph.incarnation):
                 return
             if not self.credit.take(sender.tag, sender.name, opened.header.incarnation, credit):
                 raise FrameRejected("limit", "readers that hold one route up")
         except FrameRejected as error:
-            runtime.refusals.reject(error.reason, message.subject)
+            self._refusals.reject(error.reason, message.subject)
         except KeyMissing:
-            runtime.refusals.reject("epoch", message.subject)
+            self._refusals.reject("epoch", message.subject)
         else:
             self._changed()
 

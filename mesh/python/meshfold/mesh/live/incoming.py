@@ -33,9 +33,13 @@ from meshfold.mesh.live.credit_sender import CreditSender
 from meshfold.mesh.live.outgoing import TAP_EVENTS_MAX
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.retained_client import Retained, RetainedClient
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteUse
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.records import Checkpoint, Credit, encode
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.security import Opened
@@ -63,7 +67,11 @@ class IncomingBridge(Bridge):
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
         scope: Scope,
         route: Route[Any],
         *,
@@ -80,14 +88,16 @@ class IncomingBridge(Bridge):
         self.form: Literal["d", "m"] = form
         #: how heartbeats name this bridge
         self.use = str(RouteUse(form, route.address))
-        graph = runtime.graph
-        refusals = runtime.refusals
-        self._runtime = runtime
+        graph = me.graph
+        refusals = records.refusals
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
         self._graph = graph
         #: sender and incarnation in the header of this node's own frames
         self._own = graph.producer + graph.incarnation
-        self._opener = runtime.opener
-        self._clock = runtime.clock
+        self._opener = sealing.opener
+        self._clock = me.clock
         self._reject = refusals.reject
         self._policy_sync = policy_sync
         self._on_end = on_end
@@ -146,8 +156,8 @@ class IncomingBridge(Bridge):
         self._scope.spawn_threadsafe("subscribing", self._subscribe)
 
     async def _subscribe(self) -> None:
-        subject = self._runtime.subjects.route_any_site(self.form, self.route.addr)
-        self._subscription = await self._runtime.transport.subscribe(subject, self._on_arrival)
+        subject = self._connection.subjects.route_any_site(self.form, self.route.addr)
+        self._subscription = await self._connection.transport.subscribe(subject, self._on_arrival)
         self._subscribed_ms = self._clock.mono_ms()
         self._catch_up.subscribed()
 
@@ -174,16 +184,15 @@ class IncomingBridge(Bridge):
             forget_producer(self._graph, self.route, *producer)
 
     async def _send_credit(self, credit: Credit) -> None:
-        runtime = self._runtime
-        subject = runtime.subjects.route("c", self.route.addr)
-        frame = runtime.sealer.seal_members(
+        subject = self._connection.subjects.route("c", self.route.addr)
+        frame = self._sealing.sealer.seal_members(
             FrameKind.CREDIT,
             encode(credit),
             hlc=self._clock.stamp(),
-            policy_epoch=runtime.policy_epoch,
+            policy_epoch=self._trust.policy_epoch,
             subject=subject,
         )
-        await runtime.transport.publish(subject, frame)
+        await self._connection.transport.publish(subject, frame)
 
     def _check_ready(self, producer: Producer) -> None:
         """Become ready if the frames of a producer are accepted and delivered as they arrive."""
@@ -228,7 +237,7 @@ class IncomingBridge(Bridge):
                 self._catch_up.received(Producer(opened.sender.tag, opened.header.incarnation), opened)
 
     def _check_subject(self, subject: str) -> None:
-        if self._runtime.subjects.address_of(self.form, subject) != self.route.addr:
+        if self._connection.subjects.address_of(self.form, subject) != self.route.addr:
             raise FrameRejected("route", "the subject of another route")
         self._subject = subject
 

@@ -20,7 +20,9 @@ from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.incoming import IncomingBridge
 from meshfold.mesh.live.resumption import HOLD_S, ask_when_back
 from meshfold.mesh.live.sent_frames import KEPT_MS
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import FRAMES, FramePage, FramesQuery
 from meshfold.mesh.protocol.paging import pages
 from meshfold.mesh.rpc.requester import Requester
@@ -41,9 +43,18 @@ class MissedFrames:
     """Fetches the missed frames of one node, and serves those that others missed."""
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, requester: Requester, responder: Responder, bridges: Bridges
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        bridges: Bridges,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._connection = connection
         self._requester = requester
         self._bridges = bridges
         self._pages = Allowance(PAGES_MAX, PAGES_PER_S)
@@ -51,7 +62,7 @@ class MissedFrames:
         self._paused: dict[IncomingBridge, set[Producer]] = {}
         self._scope = scope
         self._job: asyncio.Task[object] | None = None
-        runtime.transport.on_event(self._on_transport_event)
+        connection.transport.on_event(self._on_transport_event)
         responder.serve(FRAMES, self.answer)
 
     async def answer(self, sender: Identity, query: FramesQuery) -> FramePage:
@@ -59,13 +70,12 @@ class MissedFrames:
 
         :raises FrameRejected: with reason `limit` if it asks too often, `route` if it names something else than a route
         """
-        runtime = self._runtime
-        self._pages.spend(sender.tag, 1, runtime.clock.mono_ns())
+        self._pages.spend(sender.tag, 1, self._me.clock.mono_ns())
         wanted: dict[str, tuple[str, int, int]] = {}
-        for use in runtime.claims.used(sender, query.after):
-            since_ms = runtime.directory.uses_since_ms(sender.tag, str(use))
-            if since_ms is not None and query.incarnation == runtime.graph.incarnation:
-                subject = runtime.subjects.route(use.form, Address.parse(use.address))
+        for use in self._trust.claims.used(sender, query.after):
+            since_ms = self._trust.directory.uses_since_ms(sender.tag, str(use))
+            if since_ms is not None and query.incarnation == self._me.graph.incarnation:
+                subject = self._connection.subjects.route(use.form, Address.parse(use.address))
                 wanted[subject] = str(use), query.after[str(use)], since_ms
         frames = dict[str, list[bytes]]()
         size = 0
@@ -88,7 +98,7 @@ class MissedFrames:
             self._pause()
         elif (
             event.kind == "connected"
-            and not self._runtime.transport.narrow
+            and not self._connection.transport.narrow
             and self._paused
             and self._job is None
         ):
@@ -98,7 +108,7 @@ class MissedFrames:
         if self._job is not None:
             self._job.cancel()
             self._job = None
-        directory = self._runtime.directory
+        directory = self._trust.directory
         for address, bridge in self._bridges.incoming.items():
             bridge.pause()
             owners = directory.owners(address, KEPT_MS / 1000)
@@ -120,7 +130,7 @@ class MissedFrames:
         after = [
             (use, seq) for use, bridge in bridges.items() if (seq := bridge.position(producer)) is not None
         ]
-        owner = self._runtime.directory.lookup(producer.tag)
+        owner = self._trust.directory.lookup(producer.tag)
         if owner is None:
             return
         with contextlib.suppress(TimeoutError, MeshfoldError):
@@ -135,7 +145,7 @@ class MissedFrames:
         while True:
             page = await ask_when_back(self._requester, owner, FRAMES, query)
             for use in page.frames.keys() & query.after.keys():
-                subject = self._runtime.subjects.route(bridges[use].form, bridges[use].route.addr)
+                subject = self._connection.subjects.route(bridges[use].form, bridges[use].route.addr)
                 bridges[use].insert(Message(subject, frame) for frame in page.frames[use])
             if not page.next:
                 return

@@ -23,7 +23,11 @@ from meshfold.mesh.live.activity import Activity
 from meshfold.mesh.live.base import Bridge
 from meshfold.mesh.live.credit_receiver import CreditReceiver
 from meshfold.mesh.live.sent_frames import SentFrame, SentFrames
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import Beginning
 from meshfold.mesh.protocol.records import SHORT_TEXT_MAX, Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
@@ -56,7 +60,11 @@ class OutgoingBridge(Bridge):
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
         scope: Scope,
         route: Route[Any],
         *,
@@ -78,16 +86,18 @@ class OutgoingBridge(Bridge):
         :param write_server: accepts write requests while the bridge is open
         """
         super().__init__(route, scope)
-        self._graph = runtime.graph
-        self._transport = runtime.transport
-        self._sealer = runtime.sealer
-        self._clock = runtime.clock
-        self._runtime = runtime
+        self._graph = me.graph
+        self._transport = connection.transport
+        self._sealer = sealing.sealer
+        self._clock = me.clock
+        self._trust = trust
+        self._connection = connection
+        self._records = records
         self._wants_metadata = wants_metadata
         self._may_send = may_send
         self._prepare = prepare
-        self._whole_subject = runtime.subjects.route("d", route.addr)
-        self._meta_subject = runtime.subjects.route("m", route.addr)
+        self._whole_subject = connection.subjects.route("d", route.addr)
+        self._meta_subject = connection.subjects.route("m", route.addr)
         self._express = express
         #: whether nothing is sent before a live reader is known, because the route is also stored
         self.on_demand = False
@@ -119,7 +129,11 @@ class OutgoingBridge(Bridge):
         self._progress_ns = self._clock.mono_ns()
         self._tracing = Tracing(self._graph)
         propagates = flow.backpressure == "propagate"
-        self._credit = CreditReceiver(runtime, route) if propagates else None
+        self._credit = (
+            CreditReceiver(me, trust.book, sealing.opener, connection, records.refusals, route)
+            if propagates
+            else None
+        )
         #: whether any reader sends credit
         self._credited = False
         #: whether readers limit the route now
@@ -169,7 +183,7 @@ class OutgoingBridge(Bridge):
         self._loop_thread = get_ident()
         if self._write_server is not None:
             # Writers send their requests as soon as the route is announced.
-            await self._runtime.wait_for_login()
+            await self._connection.wait_for_login()
             await self._write_server.start(self._scope)
         await self._prepare(self.route)
         if self._credit is not None:
@@ -249,7 +263,7 @@ class OutgoingBridge(Bridge):
             return UNREAD_WINDOW_S / 5
         if self._express:
             return 0.0
-        users = self._runtime.directory.users
+        users = self._trust.directory.users
         address = self.route.address
         unread = self._write_server is not None and not users("d", address) and not users("m", address)
         return UNREAD_WINDOW_S if unread else BATCH_WINDOW_S
@@ -296,7 +310,7 @@ class OutgoingBridge(Bridge):
             return
         try:
             frames, metadata = self._sealed(batch, stamp)
-            headers = self._runtime.recorder.hops.headers(batch) if batch.sampled else None
+            headers = self._records.recorder.hops.headers(batch) if batch.sampled else None
             for frame in frames:
                 self._publish(self._whole_subject, frame.whole(), batch.last_seq, stamp, headers)
                 headers = None
@@ -350,7 +364,7 @@ class OutgoingBridge(Bridge):
             "first_seq": batch.first_seq,
             "count": batch.count,
             "hlc": stamp,
-            "policy_epoch": self._runtime.policy_epoch,
+            "policy_epoch": self._trust.policy_epoch,
             "compress": schema.compress == "safe" and not batch.mixed_sources,
             "secrecy": self.route.secrecy,
         }

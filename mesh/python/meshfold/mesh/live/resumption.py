@@ -20,8 +20,10 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.sent_frames import KEPT_MS, SentFrame
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.route_claims import RouteUse
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.live import POSITIONS, Positions, PositionsQuery
 from meshfold.mesh.protocol.paging import pages
@@ -58,9 +60,18 @@ class Resumption:
     """Holds and resumes the outgoing bridges of one node, and answers other nodes that do the same."""
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, requester: Requester, responder: Responder, bridges: Bridges
+        self,
+        me: ThisNode,
+        directory: Directory,
+        connection: BrokerConnection,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        bridges: Bridges,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._directory = directory
+        self._connection = connection
         self._requester = requester
         self._bridges = bridges
         #: the bridges that are held, and the tags of their readers
@@ -68,7 +79,7 @@ class Resumption:
         self._scope = scope.child("resumption")
         self._job: asyncio.Task[object] | None = None
         scope.defer(self._finish)
-        runtime.transport.on_event(self._on_transport_event)
+        connection.transport.on_event(self._on_transport_event)
         responder.serve(POSITIONS, self.answer)
 
     async def answer(self, sender: Identity, query: PositionsQuery) -> Positions:
@@ -81,7 +92,7 @@ class Resumption:
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind == "disconnected":
             self._hold()
-        elif event.kind == "connected" and not self._runtime.transport.narrow:
+        elif event.kind == "connected" and not self._connection.transport.narrow:
             self._bridges.wake()
             if self._held and self._job is None:
                 self._job = self._scope.isolate("resuming shared routes", self._resume())
@@ -95,10 +106,10 @@ class Resumption:
             self._held.setdefault(bridge, set()).update(self._readers(address))
 
     def _readers(self, address: str) -> list[bytes]:
-        return [tag for form in "dm" for tag in self._runtime.directory.users(form, address, KEPT_MS / 1000)]
+        return [tag for form in "dm" for tag in self._directory.users(form, address, KEPT_MS / 1000)]
 
     async def _resume(self) -> None:
-        sent = self._bridges.sent.by_subject(self._runtime.clock.now_ms())
+        sent = self._bridges.sent.by_subject(self._me.clock.now_ms())
         async with Subtasks() as subtasks:
             asked = {tag: subtasks.start(self._positions(tag, read)) for tag, read in self._read().items()}
             await all_of(
@@ -116,14 +127,14 @@ class Resumption:
 
     async def _positions(self, tag: bytes, addresses: list[str]) -> _Positions:
         """Ask a reader until it answers. Routes are missing for which it does not in time, or not properly."""
-        reader = self._runtime.directory.lookup(tag)
+        reader = self._directory.lookup(tag)
         positions: _Positions = {}
         if reader is None:
             return positions
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout(HOLD_S):
                 for page in pages(addresses):
-                    query = PositionsQuery(self._runtime.graph.incarnation, page)
+                    query = PositionsQuery(self._me.graph.incarnation, page)
                     positions |= (await ask_when_back(self._requester, reader, POSITIONS, query)).last_seqs
         return positions
 
@@ -135,7 +146,7 @@ class Resumption:
         for form in "dm":
             use = str(RouteUse(form, bridge.route.address))
             least = min((answer[use] for answer in answers if use in answer), default=None)
-            frames = sent.get(self._runtime.subjects.route(form, bridge.route.addr), [])
+            frames = sent.get(self._connection.subjects.route(form, bridge.route.addr), [])
             missing += [frame for frame in frames if least is not None and frame.last_seq > least]
         del self._held[bridge]
         with contextlib.suppress(TransportClosed):
@@ -143,7 +154,7 @@ class Resumption:
 
     async def _confirm_connection(self) -> None:
         """Return when the server has answered, and the resumption has begun if one is needed."""
-        transport = self._runtime.transport
+        transport = self._connection.transport
         timeout_s = 5 * PAUSE_S
         while True:
             if transport.connected:
@@ -163,6 +174,6 @@ class Resumption:
             try:
                 await asyncio.wait_for(self._confirm_connection(), CLOSE_S)
             except (TimeoutError, TransportClosed):
-                _log.warning("%s stops without a server, so its last events may be lost", self._runtime.name)
+                _log.warning("%s stops without a server, so its last events may be lost", self._me.name)
         if self._job is not None:
             await asyncio.wait((self._job,))

@@ -12,7 +12,8 @@ from meshfold.core.ports import Decision
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.member.route_claims import USES, parse_address
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import (
     RETAINED,
     EventPart,
@@ -42,8 +43,9 @@ class _Page(NamedTuple):
 class RetainedServer:
     """Answers the query `retained`."""
 
-    def __init__(self, runtime: Runtime, responder: Responder, bridges: Bridges) -> None:
-        self._runtime = runtime
+    def __init__(self, me: ThisNode, trust: MeshTrust, responder: Responder, bridges: Bridges) -> None:
+        self._me = me
+        self._trust = trust
         self._bridges = bridges
         responder.serve(RETAINED, self.retained)
 
@@ -58,22 +60,21 @@ class RetainedServer:
             row, size = self._row(sender, wanted, left)
             rows.append(row)
             left -= size
-        return RetainedAnswer(self._runtime.graph.incarnation, rows)
+        return RetainedAnswer(self._me.graph.incarnation, rows)
 
     def _row(self, sender: Identity, query: WantedRoute, left: int) -> tuple[RetainedRoute, int]:
-        runtime = self._runtime
         action = USES[query.form]
         try:
             address = parse_address(query.address)
         except WiringError:
             raise FrameRejected("decode", "a question about retained values") from None
         # The grant is checked first: who may not read a route does not learn whether it is shared.
-        if not runtime.book.decide(sender.tag, action, address).allowed:
-            runtime.claims.refuse(sender)
+        if not self._trust.book.decide(sender.tag, action, address).allowed:
+            self._trust.claims.refuse(sender)
             return RetainedRoute(denied=f"{sender.name} may not {action.name} {address.short}"), 0
         bridge = self._bridges.outgoing.get(address.text)
         if bridge is None or bridge.state == "closed":
-            return RetainedRoute(denied=f"{runtime.name} does not share {address.short}"), 0
+            return RetainedRoute(denied=f"{self._me.name} does not share {address.short}"), 0
         bridge.on_demand = False
         if action is Action.META_READ:
             bridge.metadata_requested()
@@ -89,12 +90,12 @@ class RetainedServer:
 
     def _page(self, sender: Identity, query: WantedRoute, bridge: OutgoingBridge, left: int) -> _Page:
         action = USES[query.form]
-        book = self._runtime.book
+        book = self._trust.book
         address = bridge.route.addr
         next_seq = bridge.next_seq
         decision = book.decide(sender.tag, action, address)
         values, more = pack_newest(
-            self._runtime.graph,
+            self._me.graph,
             bridge.route,
             query.after,
             book.opens_since(sender.tag, action, address) * 1_000_000,
@@ -120,9 +121,9 @@ class RetainedServer:
 
     def _spend(self, decision: Decision, size_bytes: int) -> bool:
         """Take an event off the budget of the sender's grant. Return whether the budget allows it now."""
-        now_ns = self._runtime.clock.mono_ns()
+        now_ns = self._me.clock.mono_ns()
         try:
-            self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+            self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         except FrameRejected:
             return False
         return True

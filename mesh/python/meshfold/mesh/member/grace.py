@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh.member.runtime import Runtime
-from meshfold.security import CLOCK_MS_MAX
+from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.security import CLOCK_MS_MAX, Keyring, PolicyKeeper
 from meshfold.security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
 __all__ = ("SavedKeys", "check_grace")
@@ -34,9 +35,14 @@ def check_grace(seconds: float) -> int:
 class SavedKeys:
     """The file `keys` of one node."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self._files = runtime.store.restart_state
+    def __init__(
+        self, me: ThisNode, known_voters: KnownVoters, policy: PolicyKeeper, keyring: Keyring
+    ) -> None:
+        self._me = me
+        self._known_voters = known_voters
+        self._policy = policy
+        self._keyring = keyring
+        self._files = me.store.restart_state
         self._path = self._files.folder / "keys"
         self._packet = b""
         #: when the file was written last, by the monotonic clock
@@ -49,13 +55,13 @@ class SavedKeys:
 
     def confirmed(self) -> None:
         """Note that a voter confirmed the policy."""
-        if self._runtime.clock.mono_ms() - self._saved_ms >= self._runtime.policy.record.grace_ms // SAVES:
+        if self._me.clock.mono_ms() - self._saved_ms >= self._policy.record.grace_ms // SAVES:
             self.save()
 
     def save(self) -> None:
         """Write the file soon."""
-        clock = self._runtime.clock
-        age_ms = self._runtime.policy.age_ms(clock.mono_ms())
+        clock = self._me.clock
+        age_ms = self._policy.age_ms(clock.mono_ms())
         if self._files.writer is not None and age_ms is not None and self._packet:
             self._saved_ms = clock.mono_ms()
             self._files.writer.put(
@@ -73,18 +79,15 @@ class SavedKeys:
 
         A clock that was set back does not say how much is left, so nothing is.
         """
-        runtime = self._runtime
+        policy = self._policy
         try:
             raw = self._path.read_bytes()
-            age_ms = runtime.clock.now_ms() - int.from_bytes(raw[:8], "big")
-            if (
-                not runtime.policy.record.signatures
-                or not -CLOCK_MS_MAX <= age_ms < runtime.policy.record.grace_ms
-            ):
+            age_ms = self._me.clock.now_ms() - int.from_bytes(raw[:8], "big")
+            if not policy.record.signatures or not -CLOCK_MS_MAX <= age_ms < policy.record.grace_ms:
                 return False
-            runtime.keyring.install(raw[8:], runtime.voters_by_tag)
+            self._keyring.install(raw[8:], self._known_voters.by_tag)
         except (OSError, FrameRejected):
             return False
         self._packet = raw[8:]
-        runtime.policy.resume(runtime.clock.mono_ms() - max(0, age_ms))
+        policy.resume(self._me.clock.mono_ms() - max(0, age_ms))
         return True

@@ -19,9 +19,13 @@ from meshfold.core.errors import ConfigError, FrameRejected, KeyMissing, NoQuoru
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.base.durations import duration_text
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.grace import SavedKeys
 from meshfold.mesh.member.pending_frames import PendingFrames
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.security import PolicyRecord
@@ -43,13 +47,27 @@ WRAP_OVERLAP_S: Final = 120.0
 class PolicySync:
     """Receives policy and keys of one node."""
 
-    def __init__(self, runtime: Runtime, scope: Scope) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._records = records
         self._scope = scope
-        scope.defer(lambda: asyncio.to_thread(runtime.store.restart_state.close))
+        scope.defer(lambda: asyncio.to_thread(me.store.restart_state.close))
         scope.defer(self._save)
-        self.voter_list = VoterListSync(runtime, scope.child("voter list"))
-        self.saved_keys = SavedKeys(runtime)
+        self.voter_list = VoterListSync(
+            me, trust.known_voters, connection, records.refusals, scope.child("voter list")
+        )
+        self.saved_keys = SavedKeys(me, trust.known_voters, trust.policy, sealing.keyring)
         #: the policy for which this voter last saved a packet to itself
         self._own_rank = (0, 0)
         #: frames that wait for keys
@@ -60,7 +78,7 @@ class PolicySync:
         self.keys_wanted = asyncio.Event()
         self._listeners: list[Callable[[PolicyRecord], None]] = []
         self._requested_ms = 0
-        self._wall_offset_ms = runtime.clock.now_ms() - runtime.clock.mono_ms()
+        self._wall_offset_ms = me.clock.now_ms() - me.clock.mono_ms()
         #: shredded epochs that are not erased on disk yet
         self._erasing = frozenset[str]()
         #: when the replaced wrapping key is dropped, by the monotonic clock
@@ -77,10 +95,10 @@ class PolicySync:
         :param persistent: False for a node that only asks: it changes nothing on disk, so another process may run as it
         :raises ConfigError: if another process runs as this node, or its state is damaged or another node's
         """
-        runtime = self._runtime
-        state = self._runtime.store.restart_state
-        keys = runtime.keys
-        cluster = runtime.context.cluster
+        me = self._me
+        state = self._me.store.restart_state
+        keys = me.keys
+        cluster = me.context.cluster
         if persistent:
             state.acquire()
 
@@ -89,12 +107,12 @@ class PolicySync:
 
             state.save_in_background(on_done)
             start, windows = await asyncio.to_thread(
-                state.begin, keys, cluster, runtime.graph.incarnation, runtime.clock.stamp()
+                state.begin, keys, cluster, me.graph.incarnation, me.clock.stamp()
             )
-            runtime.start_record = start
-            runtime.opener.starts.note(start, runtime.clock.mono_ms())
-            runtime.opener.restore_windows(windows)
-            wrap = await asyncio.to_thread(state.announced_wrap, keys, runtime.identity)
+            me.start_record = start
+            self._sealing.opener.starts.note(start, me.clock.mono_ms())
+            self._sealing.opener.restore_windows(windows)
+            wrap = await asyncio.to_thread(state.announced_wrap, keys, me.identity)
         else:
             wrap = state.wrap(keys, cluster)
         if wrap is not None and wrap.wrap_pub == keys.wrap_pub:
@@ -102,26 +120,26 @@ class PolicySync:
         saved = state.policy()
         if saved is not None:
             try:
-                runtime.policy.restore(saved, runtime.clock.mono_ms())
+                self._trust.policy.restore(saved, me.clock.mono_ms())
             except FrameRejected as error:
                 raise ConfigError(
                     f"the policy this node remembers is damaged: {error}",
                     fix="remove the file `policy` in its folder, and start it where a voter answers",
                     item="policy",
                 ) from None
-            self._apply(runtime.policy.record)
+            self._apply(self._trust.policy.record)
 
     def _on_file_done(self, path: Path, error: OSError | None) -> None:
         if error is None:
-            self._runtime.problems.clear(f"file {path}")
+            self._records.problems.clear(f"file {path}")
         else:
-            self._runtime.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
+            self._records.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
 
     async def start(self) -> None:
         """Subscribe to key packets and policy."""
-        subjects = self._runtime.subjects
-        transport = self._runtime.transport
-        own = subjects.node("k", self._runtime.identity.tag)
+        subjects = self._connection.subjects
+        transport = self._connection.transport
+        own = subjects.node("k", self._me.identity.tag)
         self.subscriptions = (
             await transport.subscribe(own, self._on_packet),
             await transport.subscribe(subjects.every("p"), self._on_policy),
@@ -130,28 +148,27 @@ class PolicySync:
 
     def _tick(self) -> None:
         """Do what is due: ask for a late policy, follow a clock that was set, expire frames and the old wrapping key."""
-        runtime = self._runtime
-        now_ms = self._runtime.clock.mono_ms()
-        age_ms = runtime.policy.age_ms(now_ms)
+        now_ms = self._me.clock.mono_ms()
+        age_ms = self._trust.policy.age_ms(now_ms)
         if age_ms is not None and min(age_ms, now_ms - self._requested_ms) > POLICY_LATE_MS:
             # The published policy does not arrive, or is refused because a clock is wrong. The answer to a query is not.
             self.request_keys()
-        wall_offset_ms = runtime.clock.now_ms() - now_ms
+        wall_offset_ms = self._me.clock.now_ms() - now_ms
         if abs(wall_offset_ms - self._wall_offset_ms) > CLOCK_SET_MS:
             self._wall_offset_ms = wall_offset_ms
-            self._apply(runtime.policy.record)
+            self._apply(self._trust.policy.record)
             self.refresh_needed.set()
         self.pending.expire(now_ms)
-        runtime.channels.expire(now_ms)
+        self._sealing.channels.expire(now_ms)
         if self._old_wrap_ends_ms is not None and now_ms >= self._old_wrap_ends_ms:
             self._old_wrap_ends_ms = None
-            runtime.keys.drop_old_wrap()
+            self._me.keys.drop_old_wrap()
 
     def _on_packet(self, message: Message) -> None:
         try:
             self.install(message.data)
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, message.subject)
+            self._records.refusals.reject(error.reason, message.subject)
         if len(self.pending):
             self.request_keys()
 
@@ -161,19 +178,19 @@ class PolicySync:
         :param own: the policy for which this voter made the packet. It makes one every few seconds, and saves only the first
         :raises FrameRejected: as `Keyring.install`
         """
-        self._runtime.keyring.install(packet, self._runtime.voters_by_tag)
+        self._sealing.keyring.install(packet, self._trust.voters_by_tag)
         if own is None or own.rank != self._own_rank:
             self._own_rank = self._own_rank if own is None else own.rank
             self.saved_keys.keep(packet)
         self.pending.release()
 
     def _on_policy(self, message: Message) -> None:
-        refusals = self._runtime.refusals
+        refusals = self._records.refusals
         try:
-            opened = self._runtime.opener.open_members(message.data, message.subject)
+            opened = self._sealing.opener.open_members(message.data, message.subject)
             if (
                 opened.header.kind is not FrameKind.POLICY
-                or opened.sender.tag not in self._runtime.voters_by_tag
+                or opened.sender.tag not in self._trust.voters_by_tag
             ):
                 raise FrameRejected("member", "a policy from no voter")
             self.take(opened.body)
@@ -193,9 +210,9 @@ class PolicySync:
         :param confirms: whether it comes from a voter, so that the grace period begins again
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
-        policy = self._runtime.policy
+        policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
-        newer = policy.take(raw, self._runtime.clock.mono_ms(), fresh=fresh, confirms=confirms)
+        newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
         if newer:
             self._apply(policy.record)
@@ -203,22 +220,22 @@ class PolicySync:
             self._notify(policy.record)
 
     def _apply(self, record: PolicyRecord) -> None:
-        runtime = self._runtime
+        sealing = self._sealing
         try:
-            runtime.keyring.set_epochs(record.epochs, record.suite, runtime.clock.now_ms())
+            sealing.keyring.set_epochs(record.epochs, record.suite, self._me.clock.now_ms())
         except FrameRejected as error:
             # The signed policy and a key from one of the voters contradict each other. No key is used until this is resolved.
-            runtime.problems.report("keys of voters", f"ALARM: {error}")
-            runtime.refusals.reject(error.reason, "policy")
-            runtime.keyring.erase()
-        runtime.directory.revoke_issuers(record.revoked)
-        runtime.opener.starts.decide(record.decided)
+            self._records.problems.report("keys of voters", f"ALARM: {error}")
+            self._records.refusals.reject(error.reason, "policy")
+            sealing.keyring.erase()
+        self._trust.directory.revoke_issuers(record.revoked)
+        sealing.opener.starts.decide(record.decided)
         self._erase_shredded(record)
         self._notify(record)
         self.pending.release()
 
     def _notify(self, record: PolicyRecord) -> None:
-        book = self._runtime.book
+        book = self._trust.book
         if record.policy_epoch >= book.policy.epoch:
             book.set_policy(record.policy)
         for listener in self._listeners:
@@ -226,52 +243,50 @@ class PolicySync:
 
     def _erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs, and replace the wrapping key, which could open recorded key packets."""
-        runtime = self._runtime
-        state = self._runtime.store.restart_state
+        state = self._me.store.restart_state
         names = {f"{'.'.join(one.path)} {one.epoch}": one for one in record.epochs.raises if one.shredded}
         fresh = frozenset(names) - state.shredded()
         if not fresh or state.writer is None:
             return
         for name in fresh:
-            runtime.keyring.forget(names[name].path, names[name].vector)
+            self._sealing.keyring.forget(names[name].path, names[name].vector)
         self._erasing |= fresh
         state.writer.run(state.shredded_path, partial(self._erase_on_disk, self._erasing))
 
     def _erase_on_disk(self, names: frozenset[str]) -> None:
         """Replace the wrapping key, and note the erased epochs. Runs in the thread of the writer."""
-        runtime = self._runtime
-        state = self._runtime.store.restart_state
+        state = self._me.store.restart_state
         fresh = names - state.shredded()
         if fresh:
-            wrap = state.rotate_wrap(runtime.keys, runtime.identity)
+            wrap = state.rotate_wrap(self._me.keys, self._me.identity)
             self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
             state.note_shredded(fresh)
         self._scope.call_soon_threadsafe(partial(self._on_erased, names))
 
     def _announce_wrap(self, record: bytes) -> None:
         """Have messages to this node sealed to its newest wrapping key. A voter also sends key packets to itself."""
-        self._runtime.wrap_record = record
-        self._runtime.directory.take_wrap(self._runtime.identity.tag, record)
+        self._me.wrap_record = record
+        self._trust.directory.take_wrap(self._me.identity.tag, record)
 
     def _on_wrap_replaced(self, record: bytes) -> None:
         self._announce_wrap(record)
         # The saved packet is sealed to the replaced key.
         self.refresh_needed.set()
-        self._old_wrap_ends_ms = self._runtime.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
+        self._old_wrap_ends_ms = self._me.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
 
     def _on_erased(self, names: frozenset[str]) -> None:
         self._erasing -= names
 
     async def has_shredded(self, name: str) -> bool:
         """Whether an epoch, named `ADDRESS EPOCH`, is erased here. Waits if that is under way."""
-        state = self._runtime.store.restart_state
+        state = self._me.store.restart_state
         if state.writer is not None:
             await state.writer.settled()
         return name in state.shredded()
 
     def request_keys(self) -> None:
         """Have the voters asked for keys, at most once in `REQUEST_KEYS_S`."""
-        now_ms = self._runtime.clock.mono_ms()
+        now_ms = self._me.clock.mono_ms()
         if now_ms - self._requested_ms >= REQUEST_KEYS_S * 1000:
             self._requested_ms = now_ms
             self.refresh_needed.set()
@@ -279,9 +294,7 @@ class PolicySync:
 
     def may_send(self, limit_ms: int | None = None) -> bool:
         """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""
-        return (
-            self._runtime.policy.in_grace(self._runtime.clock.mono_ms(), limit_ms) or not self._runtime.voters
-        )
+        return self._trust.policy.in_grace(self._me.clock.mono_ms(), limit_ms) or not self._trust.voters
 
     def require_fresh(self) -> None:
         """Return if new bridges may be opened.
@@ -290,15 +303,15 @@ class PolicySync:
         """
         if not self.may_send():
             raise NoQuorum(
-                f"no voter has confirmed the policy within the grace period of {duration_text(self._runtime.policy.record.grace_ms)}",
-                fix=f"start a voter: {' or '.join(one.name for one in self._runtime.voters)}",
+                f"no voter has confirmed the policy within the grace period of {duration_text(self._trust.policy.record.grace_ms)}",
+                fix=f"start a voter: {' or '.join(one.name for one in self._trust.voters)}",
                 group=GROUP,
             )
 
     async def _save(self) -> None:
         """Save the replay windows, as after a clean stop."""
         self.saved_keys.save()
-        state = self._runtime.store.restart_state
-        if self._runtime.start_record is not None:
+        state = self._me.store.restart_state
+        if self._me.start_record is not None:
             with contextlib.suppress(OSError):
-                await asyncio.to_thread(state.save_windows, self._runtime.opener.replay.save())
+                await asyncio.to_thread(state.save_windows, self._sealing.opener.replay.save())

@@ -14,8 +14,11 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.core.ports import Message, Subscribed, TransportEvent
 from meshfold.mesh.base.files import write_private
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.security.allowance import Allowance
 
 __all__ = ("VoterListSync",)
@@ -30,10 +33,19 @@ ANSWERS_PER_S: Final = 4
 class VoterListSync:
     """Receives the voter list at one node. At a voter it also sends it."""
 
-    def __init__(self, runtime: Runtime, scope: Scope) -> None:
+    def __init__(
+        self,
+        me: ThisNode,
+        known_voters: KnownVoters,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+    ) -> None:
         self._scope = scope
-        self._runtime = runtime
-        self._known = runtime.known_voters
+        self._me = me
+        self._connection = connection
+        self._refusals = refusals
+        self._known = known_voters
         self._asked_ms = -ASK_MS
         self.subscribed = False
         self._answers = Allowance(ANSWERS_MAX, ANSWERS_PER_S)
@@ -48,13 +60,14 @@ class VoterListSync:
         # A write that has begun is finished.
         self._scope.defer(self._saving.acquire)
         await self._subscribe()
-        self._runtime.transport.on_event(self._on_transport_event)
+        self._connection.transport.on_event(self._on_transport_event)
 
     async def _subscribe(self) -> None:
-        runtime = self._runtime
         try:
-            for tag in () if self.subscribed else (None, runtime.identity.tag):
-                await runtime.transport.subscribe(runtime.subjects.voter_list(tag), self._on_list)
+            for tag in () if self.subscribed else (None, self._me.identity.tag):
+                await self._connection.transport.subscribe(
+                    self._connection.subjects.voter_list(tag), self._on_list
+                )
         except GrantDenied:
             return
         self.subscribed = True
@@ -69,41 +82,41 @@ class VoterListSync:
 
     def ask(self) -> None:
         """Ask for the list, at most once in `ASK_MS`. Only voters that know something else answer."""
-        runtime = self._runtime
-        now_ms = self._runtime.clock.mono_ms()
+        now_ms = self._me.clock.mono_ms()
         if self.subscribed and now_ms - self._asked_ms >= ASK_MS:
             self._asked_ms = now_ms
-            subject = runtime.subjects.voter_list_wanted(runtime.identity.tag)
-            self._scope.isolate("asking", runtime.transport.publish(subject, self._digest()))
+            subject = self._connection.subjects.voter_list_wanted(self._me.identity.tag)
+            self._scope.isolate("asking", self._connection.transport.publish(subject, self._digest()))
 
     def _on_list(self, message: Message) -> None:
         try:
             self._known.take(VoterState.decode(message.data))
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, message.subject)
+            self._refusals.reject(error.reason, message.subject)
 
     async def serve(self) -> Subscribed:
         """Answer the requests of other nodes, until the subscription is closed."""
-        runtime = self._runtime
-        return await runtime.transport.subscribe(runtime.subjects.voter_list_wanted(None), self._on_request)
+        return await self._connection.transport.subscribe(
+            self._connection.subjects.voter_list_wanted(None), self._on_request
+        )
 
     def _on_request(self, message: Message) -> None:
         if message.data == self._digest():
             return
         try:
             tag = bytes.fromhex(message.subject[-16:])
-            self._answers.spend(tag, 1, self._runtime.clock.mono_ns())
+            self._answers.spend(tag, 1, self._me.clock.mono_ns())
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, message.subject)
+            self._refusals.reject(error.reason, message.subject)
         except ValueError:
-            self._runtime.refusals.reject("address", message.subject)
+            self._refusals.reject("address", message.subject)
         else:
             self._scope.isolate("answering", self.publish(tag))
 
     async def publish(self, to: bytes | None = None) -> None:
         """Send the list to the node with a tag, or to all."""
-        await self._runtime.transport.publish(
-            self._runtime.subjects.voter_list(to), self._known.state().encode()
+        await self._connection.transport.publish(
+            self._connection.subjects.voter_list(to), self._known.state().encode()
         )
 
     async def save(self) -> None:
@@ -112,7 +125,7 @@ class VoterListSync:
         :raises OSError: if it cannot be written
         """
         async with self._saving:
-            files = self._runtime.store.restart_state
+            files = self._me.store.restart_state
             state = self._known.state()
             if files.writer is not None and state != self._saved:
                 await asyncio.to_thread(write_private, files.folder / VOTER_LIST_FILE, state.encode())

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import NoQuorum
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.authorization import missing_grant
 from meshfold.mesh.member.context import Context
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.policy import SignedChange
 from meshfold.mesh.protocol.store import DURABLE_STORE, StoreSummary
@@ -31,35 +34,40 @@ class Administration:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        audit: AuditLog,
+        scope: Scope,
         requester: Requester,
         voter_client: VoterClient,
         queue_host: Callable[[str], HostClient],
     ) -> None:
         self._queue_host = queue_host
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._audit = audit
+        self._scope = scope
         self._requester = requester
         self._voter_client = voter_client
 
     @property
     def policy(self) -> PolicyRecord:
         """The newest policy record that this node has."""
-        return self._runtime.policy.record
+        return self._trust.policy.record
 
     @property
     def context(self) -> Context:
         """Where the mesh is, and which of its folders this machine has."""
-        return self._runtime.context
+        return self._me.context
 
     def now_ms(self) -> int:
         """Return the time of this node, in ms since 1970."""
-        return self._runtime.clock.now_ms()
+        return self._me.clock.now_ms()
 
     def note_unsigned_pack(self, pack: str) -> None:
         """Write to this node's audit log that it uses a pack without a signature. Any thread may call it."""
-        runtime = self._runtime
-        runtime.loop.call_soon_threadsafe(
-            runtime.audit.note, runtime.name, "pack_use", pack, True, "unsigned"
+        self._scope.call_soon_threadsafe(
+            lambda: self._audit.note(self._me.name, "pack_use", pack, True, "unsigned")
         )
 
     def require_any_grant(self) -> None:
@@ -67,9 +75,9 @@ class Administration:
 
         :raises GrantDenied: if it holds none
         """
-        runtime = self._runtime
-        if not runtime.grants:
-            raise missing_grant(runtime.identity, Action.META_READ, "", f"query {runtime.context.mesh}")
+        me = self._me
+        if not me.grants:
+            raise missing_grant(me.identity, Action.META_READ, "", f"query {me.context.mesh}")
 
     async def member(self, name: str) -> Identity | None:
         """Return the identity of a member as it was recorded when it joined; None if no member has the name.
@@ -77,7 +85,7 @@ class Administration:
         :raises FrameRejected: if a voter answers with an identity that is not signed by the authority, or has another name
         :raises MeshfoldError: as `Node.query`
         """
-        return await recorded_member(self._runtime, self._voter_client, name)
+        return await recorded_member(self._trust.directory, self._voter_client, name)
 
     async def change_policy(
         self,
@@ -94,7 +102,7 @@ class Administration:
         """
         answer = await self._voter_client.ask(call, request)
         record = PolicyRecord.parse(answer.policy)
-        record.verify(self._runtime.context.cluster, {voter.tag: voter for voter in self._runtime.voters})
+        record.verify(self._me.context.cluster, {voter.tag: voter for voter in self._trust.voters})
         if not done(answer.change, record):
             raise NoQuorum(
                 f"a voter answered `{call.name}`, but the policy that the voters signed does not contain the change",
@@ -116,7 +124,7 @@ class Administration:
 
     async def list_voters(self) -> VoterListing:
         """Ask every voter and learner for its state. This needs no majority."""
-        return await list_voters(self._runtime, self._requester)
+        return await list_voters(self._trust.known_voters, self._trust.policy, self._requester)
 
     def voters(
         self, root: Authority, *, wait_s: float = 60.0, progress: Callable[[str], object] = lambda text: None
@@ -127,5 +135,13 @@ class Administration:
         :param progress: called with a sentence whenever a change waits for something else
         """
         return VoterAdmin(
-            self._runtime, self._requester, self._voter_client, root, wait_s=wait_s, progress=progress
+            self._me.context,
+            self._me.clock,
+            self._trust.known_voters,
+            self._trust.directory,
+            self._requester,
+            self._voter_client,
+            root,
+            wait_s=wait_s,
+            progress=progress,
         )

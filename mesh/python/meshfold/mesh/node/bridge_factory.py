@@ -13,9 +13,13 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live import IncomingBridge, OutgoingBridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.retained_client import RetainedClient
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.grace import check_grace
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
@@ -34,7 +38,11 @@ class BridgeFactory:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
         scope: Scope,
         bridges: Bridges,
         policy_sync: PolicySync,
@@ -43,7 +51,11 @@ class BridgeFactory:
         contacts: Contacts,
         discovery: Discovery,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._records = records
         self._scope = scope
         self._bridges = bridges
         self._policy_sync = policy_sync
@@ -60,7 +72,6 @@ class BridgeFactory:
         self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None = None
     ) -> OutgoingBridge:
         """Share a route, or return its open bridge. See `Node.share`."""
-        runtime = self._runtime
         known = self._bridges.outgoing.get(route.address)
         if known is not None and known.state != "closed":
             if fence is not None:
@@ -76,15 +87,19 @@ class BridgeFactory:
                 fix="promote what others may read to a normal route",
                 item=route.text,
             )
-        configured = runtime.graph.flow.settings
+        configured = self._me.graph.flow.settings
         policy = resolve(
             [flow, configured.sources.get(route), configured.default, DEFAULT_FLOW, builtin_policy(route)]
         )
-        runtime.require(Action.OWN, route)
+        self._trust.require(Action.OWN, route)
         self._policy_sync.require_fresh()
         self._bridges.check_room_to_share(route)
         bridge = OutgoingBridge(
-            runtime,
+            self._me,
+            self._trust,
+            self._sealing,
+            self._connection,
+            self._records,
             self._scope,
             route,
             may_send=self.may_send,
@@ -109,13 +124,22 @@ class BridgeFactory:
             if fence is not None:
                 check_request_route(route)
             return None
-        server = WriteServer(self._runtime, self._scope, route, fence)
+        server = WriteServer(
+            self._me,
+            self._trust,
+            self._sealing,
+            self._connection,
+            self._records.refusals,
+            self._scope,
+            route,
+            fence,
+        )
         self._bridges.write_servers[route.address] = server
         return server
 
     async def _prepare(self, route: Route[Any]) -> None:
         """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
-        await self._runtime.wait_for_login()
+        await self._connection.wait_for_login()
         await self._discovery.announced(route.address)
         bridge = self._bridges.outgoing.get(route.address)
         if bridge is not None and bridge.on_demand and self._contacts.has_reader(route.address):
@@ -124,7 +148,7 @@ class BridgeFactory:
             await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
 
     def _misses_own_keys(self, route: Route[Any]) -> bool:
-        return route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens)
+        return route.shreddable and not self._sealing.keyring.epochs.outside(route.addr.tokens)
 
     def in_grace(self, route: Route[Any]) -> bool:
         """Whether a voter confirmed the policy within the grace period of the mesh, and that of the route."""
@@ -136,7 +160,7 @@ class BridgeFactory:
             return False
         if route.secrecy == "none":
             return True
-        keyring = self._runtime.keyring
+        keyring = self._sealing.keyring
         revision, from_ms, until_ms = self._keyed.get(route.addr.text, (-1, 0, 0))
         if revision == keyring.revision and from_ms <= at_ms < until_ms:
             return True
@@ -154,7 +178,7 @@ class BridgeFactory:
 
     def read(self, route: Route[Any]) -> IncomingBridge:
         """Read a route, or return its open bridge: whole events with PAYLOAD_OPEN, else metadata only."""
-        runtime = self._runtime
+        trust = self._trust
         known = self._bridges.incoming.get(route.address)
         if known is not None and known.state not in ("closed", "failed"):
             return known
@@ -163,13 +187,17 @@ class BridgeFactory:
                 f"{route.text} is read from the store already", fix="use that bridge", item=route.text
             )
         self._bridges.stored.pop(route.address, None)
-        runtime.require(Action.META_READ, route)
+        trust.require(Action.META_READ, route)
         self._policy_sync.require_fresh()
-        may_open = runtime.book.probe(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
+        may_open = trust.book.probe(self._me.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
         form: Literal["d", "m"] = "d" if may_open else "m"
         self._bridges.check_room_to_read(route)
         bridge = IncomingBridge(
-            runtime,
+            self._me,
+            trust,
+            self._sealing,
+            self._connection,
+            self._records,
             self._scope,
             route,
             form=form,

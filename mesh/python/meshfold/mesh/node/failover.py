@@ -9,13 +9,16 @@ from typing import TYPE_CHECKING
 from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import WiringError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.security import Keyring
 
 if TYPE_CHECKING:
     from meshfold.mesh.store.routes import DurableRoutes
@@ -36,45 +39,66 @@ class Failover:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        records: Records,
         scope: Scope,
         requester: Requester,
         responder: Responder,
         voters: VoterClient,
-        electorate: MeshElectorate,
         discovery: Discovery,
         durable: Callable[[], DurableRoutes],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._records = records
         self._works_scope = scope.child("failover")
         self._queues_scope = scope.child("queues")
         self._requester = requester
         self._responder = responder
         self._voters = voters
-        self._electorate = electorate
+        #: runs the campaigns of this node, for its work and for `Node.election`
+        self.electorate = MeshElectorate(voters)
         self._discovery = discovery
         self._durable = durable
+        self._works: Works | None = None
 
-    @cached_property
+    @property
     def works(self) -> Works:
         """The declared work."""
+        if self._works is None:
+            self._works = self._create_works()
+        return self._works
+
+    def _create_works(self) -> Works:
         from meshfold.mesh.work.works import Works
 
-        return Works(self._runtime, self._works_scope, self._durable(), self._voters, self._electorate)
+        return Works(
+            self._me,
+            self._trust,
+            self._keyring,
+            self._records,
+            self._works_scope,
+            self._durable(),
+            self._voters,
+            self.electorate,
+        )
 
     @cached_property
     def queues(self) -> Queues:
         """The declared queues."""
         from meshfold.mesh.work.queues.queues import Queues
 
-        electorate = self._electorate
         find = self._discovery.find
         return Queues(
-            self._runtime,
+            self._me,
+            self._trust,
             self._queues_scope,
             self._requester,
             self._responder,
-            electorate,
+            self.electorate,
             lambda tag: find(id=tag.hex()),
         )
 
@@ -89,7 +113,7 @@ class Failover:
 
     def terms(self) -> list[Term]:
         """Return the terms of the tasks that this node runs."""
-        return self.works.terms() if "works" in vars(self) else []
+        return [] if self._works is None else self._works.terms()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, clean: bool) -> None:
         """Tell the tasks that an incarnation of a producer has ended."""
@@ -98,7 +122,7 @@ class Failover:
 
     def graphs(self) -> list[Graph]:
         """Return the node's own graph, and then those of its tasks."""
-        return [self._runtime.graph, *(term.graph for term in self.terms())]
+        return [self._me.graph, *(term.graph for term in self.terms())]
 
     def graph(self, task: str | None) -> Graph:
         """Return the graph of the task `WORK/TASK`, or with None the node's own.
@@ -106,16 +130,16 @@ class Failover:
         :raises WiringError: if this node does not run the task
         """
         if task is None:
-            return self._runtime.graph
+            return self._me.graph
         for term in self.terms():
             if term.spec.name.text == task:
                 return term.graph
         raise WiringError(
-            f"{self._runtime.name} does not run the task {task[:100]}",
+            f"{self._me.name} does not run the task {task[:100]}",
             fix="`meshfold audit flow` names the tasks and their nodes",
             item="task",
         )
 
     def task_rows(self) -> list[TaskRow]:
         """Return a row for each task that this node runs."""
-        return self.works.task_rows() if "works" in vars(self) else []
+        return [] if self._works is None else self._works.task_rows()

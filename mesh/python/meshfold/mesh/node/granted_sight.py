@@ -8,7 +8,8 @@ from typing import Any
 from meshfold.core import Address, Event, Route
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import missing_grant, require_action
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.security import Identity
 
 __all__ = ("GrantedSight",)
@@ -17,17 +18,18 @@ __all__ = ("GrantedSight",)
 class GrantedSight:
     """What a member of the mesh may see of this node's graph. The node itself sees everything. Implements `Sight`."""
 
-    def __init__(self, runtime: Runtime, sender: Identity) -> None:
-        self._runtime = runtime
-        self._book = runtime.book
+    def __init__(self, me: ThisNode, trust: MeshTrust, sender: Identity) -> None:
+        self._me = me
+        self._trust = trust
+        self._book = trust.book
         self._sender = sender
-        self._own = runtime.is_ours(sender)
+        self._own = me.is_ours(sender)
 
     def _needed(self, action: Action, address: Address) -> list[Address]:
         """The routes on which the sender needs the action. Events of another site are granted by their mirror."""
         if self._own:
             return []
-        mirrors = self._runtime.mirrors.get(address.text, ())
+        mirrors = self._trust.mirrors.get(address.text, ())
         # The end of a link asks for the site that this metadata came from.
         theirs = self._sender.name if action is Action.META_READ else None
         return [address, *(mirror for mirror in mirrors if mirror.owner != theirs)]
@@ -62,8 +64,8 @@ class GrantedSight:
                 return False
             decision = self._book.decide(self._sender.tag, Action.PAYLOAD_OPEN, address)
             size_bytes = len(event.payload or b"")
-            now_ns = self._runtime.clock.mono_ns()
-            self._runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+            now_ns = self._me.clock.mono_ns()
+            self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         return True
 
     def require_any(self, action: Action) -> None:

@@ -13,7 +13,8 @@ from meshfold.core import Graph
 from meshfold.core.errors import TooLarge, WiringError
 from meshfold.core.query import Answer, Audit, Catalog, Latest, PayloadRow, Request, Trace, Watch, command_of
 from meshfold.core.query.asking import watch as answer_watch
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.granted_sight import GrantedSight
 from meshfold.mesh.protocol.node_queries import GRAPH, AskGraph
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
@@ -30,7 +31,7 @@ WATCH_S_MAX: Final = RESPONSE_S - 10.0
 
 
 def answer_graph_queries(
-    runtime: Runtime, responder: Responder, graph_of: Callable[[str | None], Graph]
+    me: ThisNode, trust: MeshTrust, responder: Responder, graph_of: Callable[[str | None], Graph]
 ) -> None:
     """Answer `GRAPH` from now on.
 
@@ -46,7 +47,7 @@ def answer_graph_queries(
                 item="command",
             )
         graph = graph_of(asked.task)
-        sight = GrantedSight(runtime, sender)
+        sight = GrantedSight(me, trust, sender)
         if isinstance(command, Watch):
             # In the loop: a watch waits, so many of them would use up the threads.
             return await answer_watch(

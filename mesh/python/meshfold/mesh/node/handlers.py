@@ -17,7 +17,9 @@ from meshfold.core.model.event import queried_event
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import administers, require_admin
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.granted_sight import GrantedSight
 from meshfold.mesh.node.producers import Producers
@@ -53,13 +55,17 @@ class NodeHandlers:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        records: Records,
         responder: Responder,
         bridges: Bridges,
         failover: Failover,
         producers: Producers,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._records = records
         self._bridges = bridges
         self._failover = failover
         self._producers = producers
@@ -72,18 +78,18 @@ class NodeHandlers:
         responder.serve(DURABLE_POSITION, self._durable_position)
 
     def _sight_of_member(self, sender: Identity) -> GrantedSight:
-        sight = GrantedSight(self._runtime, sender)
+        sight = GrantedSight(self._me, self._trust, sender)
         sight.require_member()
         return sight
 
     async def _durable_position(self, sender: Identity, asked: AskPosition) -> ReadPosition:
         bridge = self._bridges.stored.get(asked.route)
-        if bridge is None or not self._runtime.book.decide(sender.tag, Action.OWN, bridge.route.addr).allowed:
+        if bridge is None or not self._trust.book.decide(sender.tag, Action.OWN, bridge.route.addr).allowed:
             return ReadPosition(None, False)
         return ReadPosition(bridge.last_seq(sender.tag, asked.incarnation), bridge.counters["caught_up"])
 
     async def _latest(self, sender: Identity, asked: AskLatest) -> LatestEvent:
-        sight = GrantedSight(self._runtime, sender)
+        sight = GrantedSight(self._me, self._trust, sender)
         address = Address.parse(asked.route)
         # The grant is checked first: who may not read a route does not learn whether it is here.
         sight.require_address(Action.PAYLOAD_OPEN, address)
@@ -97,7 +103,7 @@ class NodeHandlers:
         latest = [graph.latest(route) for graph in graphs if (route := graph.flow.route(address.tag))]
         if not latest:
             raise WiringError(
-                f"{self._runtime.name} does not know route {address.short}",
+                f"{self._me.name} does not know route {address.short}",
                 fix="`meshfold route ls` lists them",
                 item=address.short,
             )
@@ -107,14 +113,14 @@ class NodeHandlers:
     async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
         sight = self._sight_of_member(sender)
         tree = await self._producers.causes(asked.event, asked.depth)
-        if asked.sites and self._runtime.is_ours(sender) and not tree.route:
+        if asked.sites and self._me.is_ours(sender) and not tree.route:
             # The end of a link passes on the query of another site.
             tree = await self._producers.complete(tree, asked.depth)
         return filter_causes(tree, sight.may_read)
 
     async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
         sight = self._sight_of_member(sender)
-        recorder = self._runtime.recorder
+        recorder = self._records.recorder
         try:
             wanted = bytes.fromhex(asked.trace) or None
         except ValueError:
@@ -128,38 +134,35 @@ class NodeHandlers:
         shown = (
             record for record in records if record.trace == newest.trace and sight.may_read(record.route)
         )
-        return Trace(
-            newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._runtime.name)
-        )
+        return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
 
     async def _audit(self, sender: Identity, asked: AskAudit) -> AuditTail:
-        runtime = self._runtime
-        if not runtime.is_ours(sender):
-            require_admin(runtime.book, sender, "read the audit log")
-        await runtime.audit.flush()
-        lines, first, broken = await asyncio.to_thread(runtime.audit.tail, asked.count)
-        return AuditTail(runtime.name, runtime.identity.node_pub.hex(), lines, first, not broken, broken)
+        me = self._me
+        if not me.is_ours(sender):
+            require_admin(self._trust.book, sender, "read the audit log")
+        await self._records.audit.flush()
+        lines, first, broken = await asyncio.to_thread(self._records.audit.tail, asked.count)
+        return AuditTail(me.name, me.identity.node_pub.hex(), lines, first, not broken, broken)
 
     async def _refusals(self, sender: Identity, asked: Nothing) -> RecentRefusals:
         sight = self._sight_of_member(sender)
-        runtime = self._runtime
-        everything = runtime.is_ours(sender) or administers(runtime.book, sender)
+        everything = self._me.is_ours(sender) or administers(self._trust.book, sender)
         return RecentRefusals(
-            [row for row in runtime.refusals.recent if everything or sight.may_read(row.route)]
+            [row for row in self._records.refusals.recent if everything or sight.may_read(row.route)]
         )
 
     async def _explain(self, sender: Identity, asked: AskExplain) -> Explanation:
         self._sight_of_member(sender)
-        book = self._runtime.book
+        book = self._trust.book
         address = Address.parse(asked.route)
         name = sender.name if asked.who is None else asked.who
-        if name != sender.name and not self._runtime.is_ours(sender):
+        if name != sender.name and not self._me.is_ours(sender):
             require_admin(book, sender, f"see what {name} may do", (address.text,))
         if asked.action not in Action.__members__:
             raise WiringError(
                 f"unknown action {asked.action!r:.80}", fix=f"one of {', '.join(Action.__members__)}"
             )
-        identity = self._runtime.directory.by_name(name, book.policy.revoked)
+        identity = self._trust.directory.by_name(name, book.policy.revoked)
         if identity is None:
             raise WiringError(f"no member named {name!r}", fix="`meshfold status` lists them", item=name)
         decision = book.probe(identity.tag, Action[asked.action], address)

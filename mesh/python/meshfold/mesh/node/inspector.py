@@ -13,7 +13,9 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import administers
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.producers import Producers
 from meshfold.mesh.presence.discovery import Discovery
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
@@ -110,14 +112,18 @@ class Inspector:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
         requester: Requester,
         responder: Responder,
         discovery: Discovery,
         clock_check: ClockCheck,
         producers: Producers,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._connection = connection
         self._requester = requester
         self._responder = responder
         self._discovery = discovery
@@ -129,19 +135,19 @@ class Inspector:
     @property
     def voters(self) -> list[str]:
         """The names of the voters, from their signed identities."""
-        return [voter.name for voter in self._runtime.voters]
+        return [voter.name for voter in self._trust.voters]
 
     @property
     def administers(self) -> bool:
         """Whether the node holds KEY_ADMIN on `>`."""
-        return administers(self._runtime.book, self._runtime.identity)
+        return administers(self._trust.book, self._me.identity)
 
     def require(self, action: Action, route: Route[Any]) -> None:
         """Return if the node may take an action on a route.
 
         :raises GrantDenied: if it may not
         """
-        self._runtime.require(action, route)
+        self._trust.require(action, route)
 
     async def compare_clocks(self) -> dict[str, int]:
         """Return how many ms the node's clock is ahead of that of each voter that answers."""
@@ -154,9 +160,9 @@ class Inspector:
 
     async def is_fenced(self) -> bool:
         """Return whether the server refuses the node a subscription to the inbox of another one."""
-        subject = f"{self._runtime.subjects.inbox(bytes(8))}.>"
+        subject = f"{self._connection.subjects.inbox(bytes(8))}.>"
         try:
-            probe = await self._runtime.transport.subscribe(subject, lambda message: None)
+            probe = await self._connection.transport.subscribe(subject, lambda message: None)
         except GrantDenied:
             return True
         await probe.close()
@@ -169,14 +175,13 @@ class Inspector:
 
         :param follow: keep the member list up to date from now on, because it is needed again and again
         """
-        runtime = self._runtime
         if follow:
             self._discovery.member_list.subscribe()
         everyone = await self._discovery.everyone()
         peers = {
             member.name: Peer(self._requester, member)
-            for member in (*everyone.living, *runtime.voters)
-            if runtime.quiet or not runtime.is_ours(member)
+            for member in (*everyone.living, *self._trust.voters)
+            if self._me.quiet or not self._me.is_ours(member)
         }
         return Peers(peers, list(everyone.silent), everyone.complete)
 
@@ -188,10 +193,9 @@ class Inspector:
         timeout_s: float | None = None,
     ) -> AnswerT:
         """Ask a node by its name, or with None this one. Raises as `Node.query`."""
-        runtime = self._runtime
-        if name is None or (name == runtime.name and not runtime.quiet):
+        if name is None or (name == self._me.name and not self._me.quiet):
             return await self._responder.answer_self(call, request)
-        identity = next((voter for voter in runtime.voters if voter.name == name), None)
+        identity = next((voter for voter in self._trust.voters if voter.name == name), None)
         identity = identity or await self._discovery.find(name=name)
         if identity is None:
             names = ", ".join(sorted(member.name for member in (await self._discovery.everyone()).living))

@@ -194,7 +194,7 @@ class Node:
     @property
     def transport(self) -> Any:
         """The connection to the broker, for tools. Use `share` and `read` for routes."""
-        return self._running().runtime.transport
+        return self._running().connection.transport
 
     @property
     def session(self) -> Session:
@@ -216,7 +216,7 @@ class Node:
 
         A voter receives those of all. `meshfold node ls` asks one for the whole list.
         """
-        return self._running().runtime.directory.members()
+        return self._running().trust.directory.members()
 
     def share(
         self,
@@ -404,7 +404,12 @@ class Node:
         :raises GrantDenied: if this node holds no grant with META_READ on the route
         :raises ConfigError: if the file exists, or cannot be written
         """
-        return self._reply(begin_recording(self._running().runtime, r, Path(path)))
+        session = self._running()
+        return self._reply(
+            begin_recording(
+                session.me, session.trust.directory, session.trust.book, session.connection, r, Path(path)
+            )
+        )
 
     def replay(self, r: Route[Any], path: str | Path) -> Replayed:
         """Open a recording of a route. Return its events in order, and the number of refused frames by reason.
@@ -415,7 +420,10 @@ class Node:
         :raises GrantDenied: if this node holds no grant with REPLAY_READ on the route
         :raises ConfigError: if the file is not a recording of the route
         """
-        return replay_file(self._running().runtime, r, Path(path))
+        session = self._running()
+        return replay_file(
+            session.me, session.trust.directory, session.trust.book, session.sealing.opener, r, Path(path)
+        )
 
     @staticmethod
     def _check_contract(contract: str) -> None:
@@ -434,7 +442,7 @@ class Node:
         :param name: `a-z 0-9 . _ / -`, at most 128 characters
         :raises WiringError: if the name is invalid
         """
-        return Election(name, lambda: self._running().electorate, SystemClock(), self._reply)
+        return Election(name, lambda: self._running().failover.electorate, SystemClock(), self._reply)
 
     def singleton(
         self,
@@ -621,7 +629,10 @@ class Node:
 
         session = self._running()
         return Administration(
-            session.runtime,
+            session.me,
+            session.trust,
+            session.records.audit,
+            session.scope,
             session.requester,
             session.voter_client,
             lambda name: session.failover.queues.host_of(name),

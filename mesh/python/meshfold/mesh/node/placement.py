@@ -89,7 +89,6 @@ class NodePlacement:
 
     def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
         """See `Placement.check`."""
-        runtime = self._node.session.runtime
         self._network = network
         self._require_outside()
         if graph is not self._node.graph:
@@ -99,7 +98,7 @@ class NodePlacement:
         waiting = _waiting(crossings)
         for crossing in crossings:
             for action in (Action.OWN,) if crossing.leaves else (Action.META_READ, Action.PAYLOAD_OPEN):
-                runtime.require(action, crossing.route)
+                self._node.session.trust.require(action, crossing.route)
             if stored and self._durable and not crossing.lossy:
                 raise WiringError(
                     f"{crossing.route.text} is effectively_once, so the node saves the states of the actors",
@@ -141,10 +140,11 @@ class NodePlacement:
             if r.schema.id == FRAMES.id:
                 most = min(most, CREDIT_CLASSES["bulk_payload"].envelopes)
             self._windows[r, reader] = ReaderWindow(
-                session.runtime,
+                session.me,
+                session.trust,
                 session.scope.child(f"window of {r.text} for {reader}"),
                 session.requester,
-                partial(session.discovery.find, name=reader),
+                partial(session.presence.discovery.find, name=reader),
                 self._bridges[r, True, False],
                 reader,
                 most,
@@ -210,15 +210,15 @@ class NodePlacement:
 
     def _connected(self) -> bool:
         with contextlib.suppress(WiringError):
-            return not self._node.session.runtime.loop.is_closed()
+            return not self._node.session.scope.loop.is_closed()
         return False
 
     def _wait(self, work: Coroutine[Any, Any, object]) -> None:
-        Reply(work, self._node.session.runtime.loop).result()
+        Reply(work, self._node.session.scope.loop).result()
 
     def _require_outside(self) -> None:
         with contextlib.suppress(RuntimeError):
-            if asyncio.get_running_loop() is self._node.session.runtime.loop:
+            if asyncio.get_running_loop() is self._node.session.scope.loop:
                 raise WiringError(
                     "the network would block the event loop of its node",
                     fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",

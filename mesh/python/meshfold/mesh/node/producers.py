@@ -12,7 +12,8 @@ from msgspec import structs
 from meshfold.core import parse_event_id
 from meshfold.core.concurrency.tasks import Subtasks
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.lineage_walk import LineageWalk
 from meshfold.mesh.presence.discovery import Discovery
@@ -36,18 +37,23 @@ class Producers:
     """The queries of a node about causes."""
 
     def __init__(
-        self, runtime: Runtime, requester: Requester, discovery: Discovery, failover: Failover
+        self,
+        me: ThisNode,
+        directory: Directory,
+        requester: Requester,
+        discovery: Discovery,
+        failover: Failover,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._directory = directory
         self._requester = requester
         self._discovery = discovery
         self._failover = failover
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
         """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
-        runtime = self._runtime
         tasks = {term.spec.name.text: term.graph for term in self._failover.terms()}
-        return await LineageWalk(runtime.graph, tasks, runtime.directory.name_of, self._ask_producer).walk(
+        return await LineageWalk(self._me.graph, tasks, self._directory.name_of, self._ask_producer).walk(
             event, depth
         )
 
@@ -56,13 +62,13 @@ class Producers:
 
         :raises MeshfoldError: if it does not answer
         """
-        directory = self._runtime.directory
+        directory = self._directory
         identity = directory.lookup(producer)
         if identity is None or not directory.alive(producer):
             identity = await self._discovery.find(id=producer.hex())
         if identity is None and directory.lookup(producer) is None:
             identity = await self._discovery.find_runner(producer)
-        if identity is None or self._runtime.is_ours(identity):
+        if identity is None or self._me.is_ours(identity):
             return None
         return await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
 
@@ -92,7 +98,7 @@ class Producers:
                 links = [
                     member
                     for member in everyone.living
-                    if member.name.startswith(LINK_PREFIX) and not self._runtime.is_ours(member)
+                    if member.name.startswith(LINK_PREFIX) and not self._me.is_ours(member)
                 ]
                 for _ in range(EVENTS_MAX):
                     if not (waiting and links):
@@ -108,7 +114,7 @@ class Producers:
     async def _ask_again(self, links: list[Identity], event: str, depth: int) -> Cause | None:
         """The causes may have returned to this mesh."""
         producer = parse_event_id(event)[0]
-        if producer == self._runtime.identity.tag or self._runtime.directory.lookup(producer):
+        if producer == self._me.identity.tag or self._directory.lookup(producer):
             return await self.causes(event, depth)
         return await self._ask_sites(links, event, depth)
 

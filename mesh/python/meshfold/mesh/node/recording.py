@@ -23,8 +23,10 @@ from meshfold.core.links.inlet import Inlet
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, Subscribed
 from meshfold.mesh.base.files import as_config_error
-from meshfold.mesh.member.runtime import Runtime
-from meshfold.security import Grant
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.security import Grant, GrantBook, Opener
 from meshfold.security.frame import SENDER_TAG
 
 __all__ = ("Recording", "Replayed", "begin_recording", "replay_file")
@@ -42,9 +44,18 @@ class Recording:
     """A recording in progress. Close it to complete the file."""
 
     def __init__(
-        self, runtime: Runtime, route: Route[Any], form: Literal["d", "m"], path: Path, file: IO[bytes]
+        self,
+        directory: Directory,
+        book: GrantBook,
+        connection: BrokerConnection,
+        route: Route[Any],
+        form: Literal["d", "m"],
+        path: Path,
+        file: IO[bytes],
     ) -> None:
-        self._runtime = runtime
+        self._directory = directory
+        self._book = book
+        self._connection = connection
         self.route = route
         self.form = form
         self.path = path
@@ -57,8 +68,8 @@ class Recording:
 
     async def begin(self) -> None:
         """Subscribe to the route."""
-        subject = self._runtime.subjects.route_any_site(self.form, self.route.addr)
-        self._subscription = await self._runtime.transport.subscribe(subject, self._on_message)
+        subject = self._connection.subjects.route_any_site(self.form, self.route.addr)
+        self._subscription = await self._connection.transport.subscribe(subject, self._on_message)
 
     def _on_message(self, message: Message) -> None:
         data = message.data
@@ -71,12 +82,12 @@ class Recording:
 
     def _write_sender(self, tag: bytes) -> None:
         """Write identity and grants of a sender, once they are known."""
-        identity = self._runtime.directory.lookup(tag)
+        identity = self._directory.lookup(tag)
         if tag in self._senders or identity is None or len(self._senders) >= SENDERS_MAX:
             return
         self._senders.add(tag)
         self._put(b"i", identity.raw)
-        for grant in self._runtime.book.grants_of(tag):
+        for grant in self._book.grants_of(tag):
             self._put(b"g", grant.raw)
 
     def _put(self, kind: bytes, data: bytes) -> None:
@@ -100,15 +111,22 @@ class Replayed(list[Event[Any]]):
         self.rejected: Counter[str] = Counter()
 
 
-async def begin_recording(runtime: Runtime, route: Route[Any], path: Path) -> Recording:
+async def begin_recording(
+    me: ThisNode,
+    directory: Directory,
+    book: GrantBook,
+    connection: BrokerConnection,
+    route: Route[Any],
+    path: Path,
+) -> Recording:
     """Record a route from now on. See `Node.record`."""
-    runtime.book.require(runtime.identity.tag, Action.META_READ, route.addr)
-    whole = runtime.book.probe(runtime.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
+    book.require(me.identity.tag, Action.META_READ, route.addr)
+    whole = book.probe(me.identity.tag, Action.PAYLOAD_OPEN, route.addr).allowed
     with as_config_error("write the recording"):
         file = path.open("xb")
     address = route.address.encode()
     file.write(MAGIC + struct.pack(">H", len(address)) + address)
-    recording = Recording(runtime, route, "d" if whole else "m", path, file)
+    recording = Recording(directory, book, connection, route, "d" if whole else "m", path, file)
     try:
         await recording.begin()
     except BaseException:
@@ -139,9 +157,11 @@ def _parts(path: Path, route: Route[Any]) -> Iterator[tuple[str, bytes]]:
             yield kind.decode(), data
 
 
-def replay_file(runtime: Runtime, route: Route[Any], path: Path) -> Replayed:
+def replay_file(
+    me: ThisNode, directory: Directory, book: GrantBook, opener: Opener, route: Route[Any], path: Path
+) -> Replayed:
     """Open a recording. Each frame passes the checks of a live one, except for those of its time. See `Node.replay`."""
-    runtime.book.require(runtime.identity.tag, Action.REPLAY_READ, route.addr)
+    book.require(me.identity.tag, Action.REPLAY_READ, route.addr)
     graph = Graph(name="replay")
     found = Replayed()
     inlet = graph.links.inlet(route, name="recording")
@@ -149,12 +169,12 @@ def replay_file(runtime: Runtime, route: Route[Any], path: Path) -> Replayed:
     for kind, data in _parts(path, route):
         try:
             if kind == "i":
-                runtime.directory.admit(data)
+                directory.admit(data)
             elif kind == "g":
-                runtime.book.add(Grant.parse(data), runtime.clock.now_ms())
+                book.add(Grant.parse(data), me.clock.now_ms())
             else:
                 found.frames += 1
-                _push(runtime, route, inlet, "d" if kind == "d" else "m", data)
+                _push(opener, route, inlet, "d" if kind == "d" else "m", data)
         except FrameRejected as error:
             found.rejected[error.reason] += 1
         except (DecodeError, SchemaMismatch):
@@ -162,9 +182,9 @@ def replay_file(runtime: Runtime, route: Route[Any], path: Path) -> Replayed:
     return found
 
 
-def _push(runtime: Runtime, route: Route[Any], inlet: Inlet, form: Literal["d", "m"], frame: bytes) -> None:
+def _push(opener: Opener, route: Route[Any], inlet: Inlet, form: Literal["d", "m"], frame: bytes) -> None:
     """Open a frame, and push its events into the graph that collects them."""
-    opened = runtime.opener.open_recorded(
+    opened = opener.open_recorded(
         form,
         route.addr,
         frame,

@@ -12,7 +12,10 @@ from msgspec import structs
 
 from meshfold.core import Problems
 from meshfold.mesh.live.bridges import Bridges
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.granted_sight import GrantedSight
@@ -26,9 +29,8 @@ from meshfold.mesh.protocol.problem import Kind, Problem, shortlist
 from meshfold.mesh.protocol.report import AskReport, Disk, MemberRow, Report, SavedTask, VoterReport
 from meshfold.mesh.protocol.route_rows import AskRows
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.voter.voter_role import VoterRole
-from meshfold.security import Identity
+from meshfold.security import Identity, Opener
 
 __all__ = ("Reporter",)
 
@@ -51,7 +53,11 @@ class Reporter:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        connection: BrokerConnection,
+        records: Records,
         tables: RouteTables,
         bridges: Bridges,
         heartbeats: Heartbeats,
@@ -59,9 +65,12 @@ class Reporter:
         clock_check: ClockCheck,
         voter: VoterRole,
         failover: Failover,
-        electorate: MeshElectorate,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._connection = connection
+        self._records = records
         self._tables = tables
         self._bridges = bridges
         self._heartbeats = heartbeats
@@ -69,7 +78,6 @@ class Reporter:
         self._clock_check = clock_check
         self._voter = voter
         self._failover = failover
-        self._electorate = electorate
         #: by the asker's tag, and the state of its grants
         self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
@@ -81,8 +89,8 @@ class Reporter:
 
     async def own(self, sections: tuple[str, ...]) -> Report:
         """Return the whole report with some sections of rows, for this process. It does not wait for other nodes."""
-        identity = self._runtime.identity
-        rows = await self._tables.whole(GrantedSight(self._runtime, identity), AskRows(sections))
+        identity = self._me.identity
+        rows = await self._tables.whole(GrantedSight(self._me, self._trust, identity), AskRows(sections))
         report = await self.report(identity, AskReport(elections=False, members=True))
         return structs.replace(report, rows=rows)
 
@@ -91,67 +99,69 @@ class Reporter:
 
         :raises GrantDenied: if the sender holds no grant
         """
-        runtime = self._runtime
-        sight = GrantedSight(runtime, sender)
+        me = self._me
+        connection = self._connection
+        records = self._records
+        sight = GrantedSight(me, self._trust, sender)
         sight.require_member()
         sums = await self._sums_for(sender, sight)
         voter = await self._voter_report(sight, elections=asked.elections)
         echo_age_s = self._receiver.echo_age_s()
-        grant_ends = (link.not_after_ms for grant in runtime.grants.values() for link in grant.links)
+        grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
         return Report(
-            name=runtime.name,
-            id=runtime.identity.tag.hex(),
-            incarnation=runtime.graph.incarnation.hex(),
-            mesh=runtime.context.mesh,
-            site=runtime.subjects.site,
+            name=me.name,
+            id=me.identity.tag.hex(),
+            incarnation=me.graph.incarnation.hex(),
+            mesh=me.context.mesh,
+            site=connection.subjects.site,
             host=self._host,
             pid=os.getpid(),
-            started_ms=runtime.started_ms,
-            now_ms=runtime.clock.now_ms(),
-            server=str(runtime.transport.server.get("server_name") or "")[:256],
-            connected=runtime.transport.connected,
+            started_ms=me.started_ms,
+            now_ms=me.clock.now_ms(),
+            server=str(connection.transport.server.get("server_name") or "")[:256],
+            connected=connection.transport.connected,
             echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
             delay_ms=max(self._heartbeats.delays_ms),
             disk=self._disk(),
-            grants=len(runtime.grants),
+            grants=len(me.grants),
             grants_expire_ms=min(grant_ends, default=None),
-            expires_ms={"identity": runtime.identity.not_after_ms, **self._voter.expires_ms},
+            expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
             problems=self._problems(sight, sums.backlogs),
             failures=sum(graph.failures()[0] for graph in self._failover.graphs()),
-            denials=runtime.refusals.denials,
-            rejected=dict(runtime.refusals.rejected),
-            transport=dict(runtime.transport.counters()),
-            spans=runtime.recorder.counters(),
+            denials=records.refusals.denials,
+            rejected=dict(records.refusals.rejected),
+            transport=dict(connection.transport.counters()),
+            spans=records.recorder.counters(),
             shared=sum(
                 sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
             work=[row for row in self._failover.task_rows() if sight.may_read(row.route)],
-            campaigns=self._electorate.campaigns(),
-            leads=self._electorate.leads(),
+            campaigns=self._failover.electorate.campaigns(),
+            leads=self._failover.electorate.leads(),
             members=list(self._members()) if asked.members else [],
             voter=voter,
             link=self._link(sender),
         )
 
     async def _sums_for(self, sender: Identity, sight: GrantedSight) -> _Sums:
-        runtime = self._runtime
-        now_ms = runtime.clock.mono_ms()
+        me = self._me
+        now_ms = me.clock.mono_ms()
         self._sums = {key: sums for key, sums in self._sums.items() if now_ms < sums.until_ms}
-        key = (sender.tag, runtime.book.standing_of(sender.tag))
+        key = (sender.tag, self._trust.book.standing_of(sender.tag))
         if key in self._sums:
             return self._sums[key]
         rows = await self._tables.whole(sight, AskRows(ACCOUNTING))
         count = len(rows.flow) + len(rows.queues)
-        until_ms = runtime.clock.mono_ms() + 1000 * (count // MANY_ROWS)
-        sums = _Sums(totals_of(rows.flow, rows.queues), backlog_problems(runtime.name, rows), until_ms)
+        until_ms = me.clock.mono_ms() + 1000 * (count // MANY_ROWS)
+        sums = _Sums(totals_of(rows.flow, rows.queues), backlog_problems(me.name, rows), until_ms)
         if count >= MANY_ROWS:
             self._sums[key] = sums
         return sums
 
     def _disk(self) -> Disk | None:
         try:
-            usage = shutil.disk_usage(self._runtime.context.state_dir)
+            usage = shutil.disk_usage(self._me.context.state_dir)
         except OSError:
             return None
         return Disk(usage.free, usage.total)
@@ -172,20 +182,19 @@ class Reporter:
         return VoterReport([control.status(), *led], True, saved)
 
     def _members(self) -> Iterator[MemberRow]:
-        runtime = self._runtime
-        for member in runtime.directory.members():
-            identity = runtime.directory.lookup(bytes.fromhex(member.id))
-            if identity and not (member.left or runtime.is_ours(identity) or runtime.is_retired(identity)):
+        trust = self._trust
+        for member in trust.directory.members():
+            identity = trust.directory.lookup(bytes.fromhex(member.id))
+            if identity and not (member.left or self._me.is_ours(identity) or trust.is_retired(identity)):
                 yield MemberRow(member.name, member.alive, member.age_ms / 1000)
         if (expected := self._voter.expected) is not None:
             for unheard in expected.unheard():
                 yield MemberRow(unheard.name, False, expected.listened_s)
 
     def _problems(self, sight: GrantedSight, backlogs: list[Problem]) -> list[Problem]:
-        runtime = self._runtime
         graphs = self._failover.graphs()
         problems = [
-            *self._reported(Kind.NODE, runtime.problems),
+            *self._reported(Kind.NODE, self._records.problems),
             *(problem for graph in graphs for problem in self._reported(Kind.APP, graph.problems)),
             *self._clock_check.problems(),
             *self._control_log_problems(),
@@ -194,44 +203,44 @@ class Reporter:
             *backlogs,
         ]
         forgotten: dict[str, int] = {
-            Kind.NODE: runtime.problems.forgotten,
+            Kind.NODE: self._records.problems.forgotten,
             Kind.APP: sum(graph.problems.forgotten for graph in graphs),
         }
-        return shortlist(runtime.name, problems, forgotten)
+        return shortlist(self._me.name, problems, forgotten)
 
     def _reported(self, kind: Kind, problems: Problems) -> Iterator[Problem]:
         """The oldest come first: they are more likely to be the cause of the others."""
-        name = self._runtime.name
+        name = self._me.name
         for subject, text, fix, severity in problems.open():
             yield Problem(kind, name, subject, f"{name}: {text}", fix, severity)
 
     def _control_log_problems(self) -> Iterator[Problem]:
         """Without this, the mesh could lose its majority unnoticed."""
-        name = self._runtime.name
+        name = self._me.name
         control = self._voter.control
         if control is not None and (trouble := control.log.trouble()) is not None:
             fix = "make room, or replace the disk" if control.log.disk_trouble() else ""
             yield Problem(Kind.CONTROL_LOG, name, "", f"voter {name} takes no part: {trouble}", fix)
 
     def _member_problems(self) -> Iterator[Problem]:
-        runtime = self._runtime
+        trust = self._trust
         for name in self._voter.silent_members():
-            if failure := runtime.directory.failure(name):
+            if failure := trust.directory.failure(name):
                 text = f"{name} has failed and ended: {failure}"
                 yield Problem(Kind.SILENT, name, "", text, "see its log, and start it again")
                 continue
-            votes = any(voter.name == name for voter in runtime.voters)
+            votes = any(voter.name == name for voter in trust.voters)
             command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
             text = f"{name} is silent: check its process and its network"
             yield Problem(Kind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
-        for tag, why in runtime.opener.starts.fenced.items():
-            name = runtime.directory.name_of(tag)
+        for tag, why in self._opener.starts.fenced.items():
+            name = trust.directory.name_of(tag)
             text = f"ALARM: two copies of {name}, both refused: {why}"
             fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
             yield Problem(Kind.CLONE, name, "", text, fix)
 
     def _bridge_problems(self, sight: GrantedSight) -> Iterator[Problem]:
-        name = self._runtime.name
+        name = self._me.name
         bridges = [
             *(
                 (bridge.route.text, "out", bridge.state, bridge.stalled_s())

@@ -15,7 +15,8 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live import OutgoingBridge
 from meshfold.mesh.live.bridges import Bridges, Reader
 from meshfold.mesh.member.directory import Directory
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.granted_sight import GrantedSight
 from meshfold.mesh.node.short_values import short_event
@@ -31,6 +32,7 @@ from meshfold.mesh.protocol.route_rows import (
     Rows,
     join_rows,
 )
+from meshfold.mesh.telemetry import Recorder
 from meshfold.security import Identity
 
 __all__ = ("RouteTables",)
@@ -52,13 +54,17 @@ class RouteTables:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        recorder: Recorder,
         bridges: Bridges,
         receiver: HeartbeatReceiver,
         failover: Failover,
         outboxes: Callable[[], list[OutboxRow]],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._recorder = recorder
         self._bridges = bridges
         self._receiver = receiver
         self._failover = failover
@@ -69,7 +75,7 @@ class RouteTables:
 
         :raises GrantDenied: if the sender holds no grant
         """
-        sight = GrantedSight(self._runtime, sender)
+        sight = GrantedSight(self._me, self._trust, sender)
         sight.require_member()
         parts: list[Rows] = []
         size_bytes = 0
@@ -86,7 +92,16 @@ class RouteTables:
 
     async def _by_route(self, sight: GrantedSight, asked: AskRows) -> AsyncIterator[tuple[str, Rows]]:
         self._receiver.note_silent()
-        tables = _Tables(self._runtime, self._bridges, self._failover, self._outboxes, sight, asked)
+        tables = _Tables(
+            self._me,
+            self._trust.directory,
+            self._recorder,
+            self._bridges,
+            self._failover,
+            self._outboxes,
+            sight,
+            asked,
+        )
         for place, route in enumerate(tables.route_names(), 1):
             if sight.may_read(route):
                 yield route, tables.rows_of(route)
@@ -99,14 +114,18 @@ class _Tables:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        directory: Directory,
+        recorder: Recorder,
         bridges: Bridges,
         failover: Failover,
         outboxes: Callable[[], list[OutboxRow]],
         sight: GrantedSight,
         asked: AskRows,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._directory = directory
+        self._recorder = recorder
         self._bridges = bridges
         self._sight = sight
         self._asked = asked
@@ -151,7 +170,7 @@ class _Tables:
     @cached_property
     def _routes(self) -> dict[str, Route[Any]]:
         of_tasks = (route for term in self._terms for route in (*term.spec.inputs, *term.spec.outputs))
-        return {route.text: route for route in (*of_tasks, *self._runtime.graph.routes())}
+        return {route.text: route for route in (*of_tasks, *self._me.graph.routes())}
 
     @cached_property
     def _readers(self) -> dict[str, list[Reader]]:
@@ -171,7 +190,7 @@ class _Tables:
 
     @cached_property
     def _task_flow(self) -> dict[str, list[FlowRow]]:
-        directory = self._runtime.directory
+        directory = self._directory
         return _grouped(
             (row.route, row) for term in self._terms for row in _with_producers(directory, term.flow())
         )
@@ -179,14 +198,14 @@ class _Tables:
     @cached_property
     def _edges(self) -> dict[str, list[tuple[str | None, EdgeInfo]]]:
         """The readers inside the graphs, each with the name of its task."""
-        graphs: dict[str | None, Graph] = {None: self._runtime.graph}
+        graphs: dict[str | None, Graph] = {None: self._me.graph}
         graphs |= {term.spec.name.text: term.graph for term in self._terms}
         edges = ((task, edge) for task, graph in graphs.items() for edge in graph.flow.edges())
         return _grouped((edge.route.text, (task, edge)) for task, edge in edges if edge.kind != "tap")
 
     @cached_property
     def _traces(self) -> dict[str, str]:
-        return self._runtime.recorder.recent_traces()
+        return self._recorder.recent_traces()
 
     def _route_rows(self, name: str) -> list[RouteRow]:
         route = self._routes.get(name)
@@ -211,7 +230,7 @@ class _Tables:
     def _flow_rows(self, name: str) -> list[FlowRow]:
         rows: list[FlowRow] = []
         for bridge in self._readers.get(name, ()):
-            own = _with_producers(self._runtime.directory, bridge.flow(self._runtime.name))
+            own = _with_producers(self._directory, bridge.flow(self._me.name))
             if self._asked.values and self._sight.sees(Action.PAYLOAD_OPEN, bridge.route.addr):
                 latest = short_event(bridge.latest())
                 own = [msgspec.structs.replace(row, latest=latest) for row in own]
@@ -227,7 +246,7 @@ class _Tables:
                 dropped.update(edge.counters.dropped)
             row = QueueRow(
                 route=name,
-                reader=self._runtime.name,
+                reader=self._me.name,
                 kind=kind,
                 edges=len(edges),
                 offered=sum(edge.counters.offered for edge in edges),
@@ -260,7 +279,7 @@ class _Tables:
             frames=counters["frames"],
             pending=counters["pending"] if direction == "out" else 0,
             dropped={reason: clamp(count) for reason, count in counters["dropped"].items()},
-            keys_evicted=self._runtime.graph.flow.keys_evicted(bridge.route),
+            keys_evicted=self._me.graph.flow.keys_evicted(bridge.route),
             trace=self._traces.get(bridge.route.text),
         )
 

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshfold.core import Graph
@@ -23,11 +23,16 @@ from meshfold.mesh.live.payloads.server import PayloadServer
 from meshfold.mesh.live.resumption import Resumption
 from meshfold.mesh.live.retained_client import RetainedClient
 from meshfold.mesh.live.retained_server import RetainedServer
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.enrolment import Enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import create_runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.node.bridge_factory import BridgeFactory
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
@@ -48,7 +53,6 @@ from meshfold.mesh.presence.voter_watch import VoterWatch
 from meshfold.mesh.protocol.report import REPORT
 from meshfold.mesh.protocol.route_rows import ROWS, OutboxRow
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -85,8 +89,20 @@ class _Stages(NamedTuple):
     work: Scope
 
 
+class _Presence(NamedTuple):
+    """The parts by which a node stays a member, and knows the others."""
+
+    clock_check: ClockCheck
+    credentials: Credentials
+    contacts: Contacts
+    key_relay: KeyRelay
+    heartbeats: Heartbeats
+    receiver: HeartbeatReceiver
+    discovery: Discovery
+
+
 class Session:
-    """The running parts of one node.
+    """The running parts of one node. Only `Node` knows it; a part gets the objects that it uses.
 
     :param fail: ends the block of the node with the error of a part that has failed
     """
@@ -102,147 +118,264 @@ class Session:
         quiet: bool = False,
         fail: Callable[[BaseException], None],
     ) -> None:
-        runtime = self.runtime = create_runtime(name, context, enrolment, graph, telemetry, quiet=quiet)
-        #: the event loop that everything of the node runs in
-        self.loop = runtime.loop
-        #: the clock that stamps its messages
-        self.hlc = runtime.clock
-        self._fail = fail
+        me = self.me = ThisNode(name, context, enrolment, graph, quiet=quiet)
+        directory = Directory(enrolment.trust, me.clock)
+        records = self.records = Records(me, directory, telemetry)
+        trust = self.trust = MeshTrust(me, enrolment, directory, records)
+        sealing = self.sealing = Sealing(me, trust)
+        connection = self.connection = BrokerConnection(me, trust.known_voters)
+        connection.transport.on_event(records.refusals.on_transport_event)
+
         #: owns all tasks and cleanups of the node
-        self.scope = Scope(name, runtime.problems, on_failure=self._on_failure)
-        self.scope.defer(lambda: asyncio.to_thread(runtime.recorder.close))
+        self.scope = Scope(name, records.problems, on_failure=partial(self._on_failure, fail))
+        self.scope.defer(lambda: asyncio.to_thread(records.recorder.close))
         stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
         bridges = self.bridges = Bridges()
-        runtime.recorder.attributes = span_attributes(runtime, bridges)
+        records.recorder.attributes = span_attributes(
+            context, directory, trust.book, connection.subjects, bridges
+        )
 
-        requester = self.requester = Requester(runtime)
-        responder = self.responder = Responder(runtime, stages.presence.child("queries"))
-        policy_sync = self.policy_sync = PolicySync(runtime, stages.state.child("policy"))
-        voters = self.voter_client = VoterClient(runtime, requester, responder, policy_sync.voter_list)
-        clock_check = self.clock_check = ClockCheck(runtime, requester, responder)
-        parts = VoterParts(runtime, requester, responder, voters, policy_sync, clock_check, bridges)
-        voter = self.voter = VoterRole(parts, stages.services.child("role"), stages.control_log)
-        self.credentials = Credentials(
-            runtime, stages.services.child("credentials"), responder, voters, policy_sync, self._take_part
+        requester = self.requester = Requester(me, trust, sealing, connection)
+        responder = self.responder = Responder(
+            me, trust, sealing, connection, records.refusals, stages.presence.child("queries")
         )
-        policy_sync.on_policy(lambda record: bridges.wake())
-
-        contacts = self.contacts = Contacts(runtime, bridges)
-        self._key_relay = KeyRelay(runtime, requester, responder, voters, policy_sync, contacts)
-        self.heartbeats = Heartbeats(
-            runtime, stages.presence.child("heartbeats"), responder, bridges, contacts, voter.status
+        self.policy_sync = PolicySync(me, trust, sealing, connection, records, stages.state.child("policy"))
+        self.voter_client = VoterClient(
+            me, trust.known_voters, directory, requester, responder, self.policy_sync.voter_list
         )
-        self.heartbeat_receiver = HeartbeatReceiver(
-            runtime,
-            stages.presence.child("receiver"),
-            bridges,
-            clock_check,
-            self.heartbeats,
-            policy_sync.keys_wanted,
-        )
-        self._create_live_parts()
-        discovery = self.discovery
-        stages.work.defer(self._payload_client().close)
-        self.electorate = MeshElectorate(voters)
-        self.failover = Failover(
-            runtime,
-            stages.work,
-            requester,
-            responder,
-            voters,
-            self.electorate,
-            discovery,
-            lambda: self.durable,
-        )
+        clock_check = ClockCheck(me, trust, requester, responder)
+        self.voter = self._create_voter_role(clock_check)
+        # The live parts end in reverse order, so the bridges are flushed when the others have delivered what they still had.
+        bridge_scope = stages.live.child("bridges")
+        stages.live.defer(partial(_close_bridges, bridge_scope))
+        self.presence = self._create_presence(clock_check)
+        self.policy_sync.on_policy(lambda record: bridges.wake())
+        self._create_live_parts(bridge_scope)
+        self._durable: DurableRoutes | None = None
+        self.failover = self._create_failover()
         bridges.on_producer_ended = self.failover.producer_ended
         self._answer_queries()
 
-    def _create_live_parts(self) -> None:
-        """They end in reverse order, so the bridges are flushed when the others have delivered what they still had."""
-        runtime = self.runtime
+    def _create_voter_role(self, clock_check: ClockCheck) -> VoterRole:
+        parts = VoterParts(
+            self.me,
+            self.trust,
+            self.sealing,
+            self.connection,
+            self.records,
+            self.requester,
+            self.responder,
+            self.voter_client,
+            self.policy_sync,
+            clock_check,
+            self.bridges,
+        )
+        return VoterRole(parts, self._stages.services.child("role"), self._stages.control_log)
+
+    def _create_presence(self, clock_check: ClockCheck) -> _Presence:
+        me = self.me
+        trust = self.trust
+        connection = self.connection
+        refusals = self.records.refusals
+        responder = self.responder
+        voters = self.voter_client
+        bridges = self.bridges
+        stages = self._stages
+        credentials = Credentials(
+            me,
+            trust,
+            self.sealing.keyring,
+            connection,
+            self.records.problems,
+            stages.services.child("credentials"),
+            responder,
+            voters,
+            self.policy_sync,
+            self._take_part,
+        )
+        contacts = Contacts(me, trust, connection.subjects, bridges)
+        key_relay = KeyRelay(
+            me, trust, refusals, self.requester, responder, voters, self.policy_sync, contacts
+        )
+        scope = stages.presence.child("heartbeats")
+        heartbeats = Heartbeats(
+            me, trust, self.sealing.sealer, connection, scope, responder, bridges, contacts, self.voter.status
+        )
+        receiver = HeartbeatReceiver(
+            me,
+            trust,
+            self.sealing.opener,
+            connection,
+            self.records,
+            stages.presence.child("receiver"),
+            bridges,
+            clock_check,
+            heartbeats,
+            self.policy_sync.keys_wanted,
+        )
+        scope = stages.live.child("discovery")
+        discovery = Discovery(
+            me, trust, refusals, scope, self.requester, voters, bridges, contacts, heartbeats, receiver
+        )
+        return _Presence(clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery)
+
+    def _create_live_parts(self, bridge_scope: Scope) -> None:
+        me = self.me
+        trust = self.trust
+        connection = self.connection
         requester = self.requester
         responder = self.responder
         bridges = self.bridges
-        voters = self.voter_client
+        discovery = self.presence.discovery
         scope = self._stages.live
-        bridge_scope = scope.child("bridges")
-        scope.defer(partial(_close_bridges, bridge_scope))
-        self.discovery = Discovery(
-            runtime,
-            scope.child("discovery"),
-            requester,
-            voters,
-            bridges,
-            self.contacts,
-            self.heartbeats,
-            self.heartbeat_receiver,
-        )
         scope.defer(bridges.freeze_uses)
-        MissedFrames(runtime, scope.child("missed frames"), requester, responder, bridges)
-        Resumption(runtime, scope, requester, responder, bridges)
+        MissedFrames(me, trust, connection, scope.child("missed frames"), requester, responder, bridges)
+        Resumption(me, trust.directory, connection, scope, requester, responder, bridges)
         self.write_client = WriteClient(
-            runtime, scope.child("writes"), requester, bridges.write_servers, self.discovery.seek_owner
+            me,
+            trust,
+            connection,
+            scope.child("writes"),
+            requester,
+            bridges.write_servers,
+            discovery.seek_owner,
         )
-        retained = RetainedClient(scope.child("retained values"), requester, runtime.directory)
-        RetainedServer(runtime, responder, bridges)
+        retained = RetainedClient(scope.child("retained values"), requester, trust.directory)
+        RetainedServer(me, trust, responder, bridges)
         self.bridge_factory = BridgeFactory(
-            runtime, bridge_scope, bridges, self.policy_sync, voters, retained, self.contacts, self.discovery
+            me,
+            trust,
+            self.sealing,
+            connection,
+            self.records,
+            bridge_scope,
+            bridges,
+            self.policy_sync,
+            self.voter_client,
+            retained,
+            self.presence.contacts,
+            discovery,
+        )
+        self._stages.work.defer(self._payload_client().close)
+
+    def _create_failover(self) -> Failover:
+        return Failover(
+            self.me,
+            self.trust,
+            self.sealing.keyring,
+            self.records,
+            self._stages.work,
+            self.requester,
+            self.responder,
+            self.voter_client,
+            self.presence.discovery,
+            lambda: self.durable,
         )
 
     def _answer_queries(self) -> None:
-        runtime = self.runtime
+        me = self.me
+        trust = self.trust
+        records = self.records
         responder = self.responder
         bridges = self.bridges
-        receiver = self.heartbeat_receiver
-        tables = RouteTables(runtime, bridges, receiver, self.failover, self._outboxes)
+        receiver = self.presence.receiver
+        tables = RouteTables(me, trust, records.recorder, bridges, receiver, self.failover, self._outboxes)
         self.reporter = Reporter(
-            runtime,
+            me,
+            trust,
+            self.sealing.opener,
+            self.connection,
+            records,
             tables,
             bridges,
-            self.heartbeats,
+            self.presence.heartbeats,
             receiver,
-            self.clock_check,
+            self.presence.clock_check,
             self.voter,
             self.failover,
-            self.electorate,
         )
         responder.serve(REPORT, self.reporter.report)
         responder.serve(ROWS, tables.page)
-        producers = Producers(runtime, self.requester, self.discovery, self.failover)
-        NodeHandlers(runtime, responder, bridges, self.failover, producers)
+        producers = Producers(me, trust.directory, self.requester, self.presence.discovery, self.failover)
+        NodeHandlers(me, trust, records, responder, bridges, self.failover, producers)
         self.inspector = Inspector(
-            runtime, self.requester, responder, self.discovery, self.clock_check, producers
+            me,
+            trust,
+            self.connection,
+            self.requester,
+            responder,
+            self.presence.discovery,
+            self.presence.clock_check,
+            producers,
         )
-        answer_graph_queries(runtime, responder, self.failover.graph)
-        PayloadServer(runtime, responder, self.policy_sync, bridges.shared, self.bridge_factory.in_grace)
+        answer_graph_queries(me, trust, responder, self.failover.graph)
+        PayloadServer(
+            me,
+            trust,
+            records.audit,
+            responder,
+            self.policy_sync,
+            bridges.shared,
+            self.bridge_factory.in_grace,
+        )
 
     def _payload_client(self) -> PayloadClient:
         return PayloadClient(
-            self.runtime,
+            self.me.name,
+            self.me.graph,
+            self.trust,
             self.requester,
-            lambda tag: self.discovery.find(id=tag.hex()),
+            lambda tag: self.presence.discovery.find(id=tag.hex()),
             lambda event, query, timeout_s: self.durable.payloads.fetch(event, query, timeout_s),
         )
 
-    @cached_property
+    @property
     def durable(self) -> DurableRoutes:
         """The durable routes. A node that uses none does not load them."""
+        if self._durable is None:
+            self._durable = self._create_durable()
+        return self._durable
+
+    def _create_durable(self) -> DurableRoutes:
         from meshfold.mesh.store.log import DurableLog
         from meshfold.mesh.store.payloads import StoredPayloads
         from meshfold.mesh.store.routes import DurableRoutes
 
         log = DurableLog(
-            self.runtime, self.requester, self.voter_client, self.policy_sync, self.bridge_factory.may_send
+            self.me,
+            self.trust,
+            self.sealing,
+            self.connection,
+            self.records,
+            self.requester,
+            self.voter_client,
+            self.policy_sync,
+            self.bridge_factory.may_send,
         )
-        payloads = StoredPayloads(self.runtime, self.voter_client, log)
-        return DurableRoutes(self.runtime, self._stages.durable, self.responder, self.bridges, log, payloads)
+        payloads = StoredPayloads(
+            self.me.graph, self.connection.subjects, self.records.refusals, self.voter_client, log
+        )
+        return DurableRoutes(
+            self.me,
+            self.trust,
+            self.sealing.keyring,
+            self.records,
+            self._stages.durable,
+            self.responder,
+            self.bridges,
+            log,
+            payloads,
+        )
 
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""
         from meshfold.mesh.sites.parts import Parts
 
         return Parts(
-            self.runtime,
+            self.me,
+            self.trust,
+            self.sealing,
+            self.records,
             self.policy_sync,
             self.voter_client,
             self.responder,
@@ -251,7 +384,7 @@ class Session:
         )
 
     def _outboxes(self) -> list[OutboxRow]:
-        return self.durable.outbox_rows() if "durable" in vars(self) else []
+        return [] if self._durable is None else self._durable.outbox_rows()
 
     async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
         """Connect and take part. After an error, `close` ends what was started.
@@ -262,67 +395,70 @@ class Session:
         :raises TransportTimeout: if no voter answers
         :raises MeshfoldError: as the parts raise
         """
-        runtime = self.runtime
+        me = self.me
+        connection = self.connection
+        records = self.records
         stages = self._stages
         persistent = self._is_persistent()
         await self.policy_sync.restore(persistent=persistent)
         if persistent:
-            await asyncio.to_thread(runtime.audit.open, runtime.store.restart_state.folder)
-            runtime.audit.note(runtime.name, "start", "", True, f"life {runtime.graph.incarnation.hex()}")
-        runtime.recorder.start()
+            await asyncio.to_thread(records.audit.open, me.store.restart_state.folder)
+            records.audit.note(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
+        records.recorder.start()
         await self._connect(wait_s)
-        stages.connection.defer(runtime.transport.close)
-        if runtime.recorder.settings.endpoint is not None:
-            await runtime.recorder.hops.start(runtime.transport, runtime.subjects.inbox(runtime.identity.tag))
+        stages.connection.defer(connection.transport.close)
+        if records.recorder.settings.endpoint is not None:
+            await records.recorder.hops.start(
+                connection.transport, connection.subjects.inbox(me.identity.tag)
+            )
         await self.voter.open()
         await self.policy_sync.voter_list.start()
-        if not runtime.quiet:
+        if not me.quiet:
             # Another process may run as this node. Queries for it are not ours to answer.
             await self.responder.start()
-        await self.credentials.begin(needs_keys=needs_keys)
+        await self.presence.credentials.begin(needs_keys=needs_keys)
         await self.policy_sync.start()
         if persistent:
-            runtime.audit.start(stages.state.child("audit log"))
-        self.credentials.start()
-        if not runtime.quiet:
-            self.clock_check.start(stages.services)
-            VoterWatch(runtime).start(stages.services)
-            FailureLog(runtime.name, runtime.graph).start(stages.services)
-            self._key_relay.start(stages.services)
+            records.audit.start(stages.state.child("audit log"))
+        self.presence.credentials.start()
+        if not me.quiet:
+            self.presence.clock_check.start(stages.services)
+            VoterWatch(me, self.trust, connection.transport, records.problems).start(stages.services)
+            FailureLog(me.name, me.graph).start(stages.services)
+            self.presence.key_relay.start(stages.services)
         await self.voter.start()
 
     def _is_persistent(self) -> bool:
         """Whether this node keeps state on disk. The operator may run many times at once; only one of them does."""
-        runtime = self.runtime
-        if runtime.quiet or runtime.identity.name != OPERATOR:
-            return not runtime.quiet
+        me = self.me
+        if me.quiet or me.identity.name != OPERATOR:
+            return not me.quiet
         try:
-            runtime.store.restart_state.acquire()
+            me.store.restart_state.acquire()
         except ConfigError:
             return False
         return True
 
     async def _connect(self, wait_s: float | None) -> None:
         """Connect. A voter waits for the server as long as it takes, if no time is given."""
-        runtime = self.runtime
         if wait_s is None:
-            wait_s = math.inf if runtime.is_voter else 0.0
-        await connect_within(runtime.transport, runtime.name, wait_s, self._stages.connection)
+            wait_s = math.inf if self.trust.is_voter else 0.0
+        await connect_within(self.connection.transport, self.me.name, wait_s, self._stages.connection)
 
     async def _take_part(self) -> None:
         """Exchange heartbeats, once this node has keys and a grant."""
-        await self.heartbeat_receiver.start()
-        if not self.runtime.quiet:
-            self.heartbeats.start()
-        self.discovery.start()
+        await self.presence.receiver.start()
+        if not self.me.quiet:
+            self.presence.heartbeats.start()
+        self.presence.discovery.start()
 
-    def _on_failure(self, name: str, error: BaseException) -> None:
-        if self.heartbeats.failure:
+    def _on_failure(self, fail: Callable[[BaseException], None], name: str, error: BaseException) -> None:
+        if self.presence.heartbeats.failure:
             return
-        self.heartbeats.failure = f"{name}: {error_text(error)}"
-        self.scope.report("failure", f"it has failed, and ends: {self.heartbeats.failure}")
+        self.presence.heartbeats.failure = f"{name}: {error_text(error)}"
+        self.scope.report("failure", f"it has failed, and ends: {self.presence.heartbeats.failure}")
         self.scope.call_later(LEAVE_S, self.scope.close_soon)
-        self._fail(error)
+        fail(error)
 
     async def close(self) -> None:
         """Flush, say goodbye and stop. Idempotent. Raises as `Scope.close`."""

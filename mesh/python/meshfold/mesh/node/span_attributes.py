@@ -10,9 +10,12 @@ from meshfold.core import Address
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.live.bridges import Bridges
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.telemetry import SpanAttributes
 from meshfold.mesh.telemetry.spans import Value
+from meshfold.security import GrantBook
 
 __all__ = ("span_attributes",)
 
@@ -20,9 +23,11 @@ ROUTES_CACHED: Final = 1024
 SUITE: Final = "AES-256-GCM"
 
 
-def span_attributes(runtime: Runtime, bridges: Bridges) -> SpanAttributes:
+def span_attributes(
+    context: Context, directory: Directory, book: GrantBook, subjects: Subjects, bridges: Bridges
+) -> SpanAttributes:
     """Return the functions that give the attributes. They run in the thread that exports spans, and change nothing."""
-    broker = urlsplit(runtime.context.url.partition(",")[0])
+    broker = urlsplit(context.url.partition(",")[0])
 
     @lru_cache(ROUTES_CACHED)
     def address_of(text: str) -> Address | None:
@@ -38,7 +43,7 @@ def span_attributes(runtime: Runtime, bridges: Bridges) -> SpanAttributes:
         bridge = bridges.outgoing.get(address.text) or bridges.incoming.get(address.text)
         plain = bridge is not None and bridge.route.secrecy == "none"
         found: dict[str, Value] = {
-            "messaging.destination.name": runtime.subjects.route("d", address),
+            "messaging.destination.name": subjects.route("d", address),
             "meshfold.crypto.suite": "none" if plain else SUITE,
         }
         if broker.hostname:
@@ -48,12 +53,12 @@ def span_attributes(runtime: Runtime, bridges: Bridges) -> SpanAttributes:
         return found
 
     def of_sender(producer: bytes, text: str) -> dict[str, Value]:
-        identity = runtime.directory.lookup(producer)
+        identity = directory.lookup(producer)
         address = address_of(text)
         if identity is None or address is None:
             return {}
         found: dict[str, Value] = {"meshfold.principal": identity.name}
-        decision = runtime.book.probe(producer, Action.OWN, address)
+        decision = book.probe(producer, Action.OWN, address)
         if decision.grant:
             found["meshfold.grant.id"] = decision.grant.hex()
         return found

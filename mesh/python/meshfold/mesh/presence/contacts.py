@@ -17,8 +17,10 @@ from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about
 from meshfold.mesh.member.directory import MEMBER_TIMEOUT_S
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
+from meshfold.mesh.protocol.subjects import Subjects
 
 __all__ = ("Addressed", "Contacts")
 
@@ -52,8 +54,10 @@ class _Part(NamedTuple):
 class Contacts:
     """The contacts of one node."""
 
-    def __init__(self, runtime: Runtime, bridges: Bridges) -> None:
-        self._runtime = runtime
+    def __init__(self, me: ThisNode, trust: MeshTrust, subjects: Subjects, bridges: Bridges) -> None:
+        self._me = me
+        self._trust = trust
+        self._subjects = subjects
         self._bridges = bridges
         #: contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes that concern both of
         #: us. The form is empty for a route that the contact owns.
@@ -76,28 +80,27 @@ class Contacts:
 
     def address(self, heartbeat: Heartbeat) -> Iterator[Addressed]:
         """Cut our heartbeat down to what concerns each recipient."""
-        runtime = self._runtime
-        own = self._runtime.identity.tag
-        voters = [one.tag for one in runtime.voters]
+        own = self._me.identity.tag
+        voters = [one.tag for one in self._trust.voters]
         for _, routes, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
             part = structs.replace(heartbeat, routes=routes, reads=reads, grants=grants, heard=heard)
             yield Addressed(part, subjects)
-        whole = structs.replace(heartbeat, heard=runtime.directory.heard_incarnations(voters))
-        yield Addressed(whole, (runtime.subjects.node("h", own),))
+        whole = structs.replace(heartbeat, heard=self._trust.directory.heard_incarnations(voters))
+        yield Addressed(whole, (self._subjects.node("h", own),))
         if own in voters:
             brief = structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True)
-            yield Addressed(brief, (runtime.subjects.voter_beat(own),))
+            yield Addressed(brief, (self._subjects.voter_beat(own),))
 
     def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
-        runtime = self._runtime
-        now_ms = self._runtime.clock.mono_ms()
+        trust = self._trust
+        now_ms = self._me.clock.mono_ms()
         counted = heartbeat.routes is not self._routes
         if counted:
             self._routes = heartbeat.routes
             self._addresses = [route.address for route in heartbeat.routes]
         ours = self._addresses, heartbeat.reads, heartbeat.grants
-        theirs = runtime.directory.revision, dict(self.introduced), voters
-        basis = ours, theirs, runtime.book.verifications, runtime.policy_epoch
+        theirs = trust.directory.revision, dict(self.introduced), voters
+        basis = ours, theirs, trust.book.verifications, trust.policy_epoch
         if basis == self._planned_for and now_ms - self._planned_ms < PLAN_MS:
             self._planned_for = basis
             if counted:
@@ -116,7 +119,6 @@ class Contacts:
 
     def _plan(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
         """Work out who gets what."""
-        runtime = self._runtime
         places = {one.address: place for place, one in enumerate(heartbeat.routes)}
         uses = [(text, parse_address(RouteUse.parse(text).address)) for text in heartbeat.reads]
         groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
@@ -124,10 +126,12 @@ class Contacts:
             if tag in voters:
                 continue
             shared = sorted({places[one.address] for one in their_uses if one.address in places})
-            used = [text for text, address in uses if runtime.book.probe(tag, Action.OWN, address).allowed]
+            used = [
+                text for text, address in uses if self._trust.book.probe(tag, Action.OWN, address).allowed
+            ]
             if shared or used:
                 groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
-            elif not runtime.is_voter:
+            elif not self._trust.is_voter:
                 # It is no contact any more. A voter keeps the heartbeats of all nodes.
                 self._forget(tag)
         self._addressed = {tag for tags in groups.values() for tag in tags}
@@ -139,37 +143,31 @@ class Contacts:
 
     def _forget(self, tag: bytes) -> None:
         """Drop the heartbeat of a former contact. If it is silent or retired, nobody will tell how far it got."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         identity = directory.lookup(tag)
         incarnation = directory.incarnation(tag)
         last = directory.last(tag)
-        if (
-            identity
-            and incarnation
-            and last
-            and (directory.silent(tag) or self._runtime.is_retired(identity))
-        ):
+        if identity and incarnation and last and (directory.silent(tag) or self._trust.is_retired(identity)):
             self._bridges.producer_ended(tag, incarnation, clean=last.closing)
         directory.forget(tag)
 
     def _split(self, places: list[int], cut: Heartbeat, tags: list[bytes]) -> Iterator[_Part]:
-        runtime = self._runtime
         for at in range(0, len(tags), RECIPIENTS_MAX):
             some = tags[at : at + RECIPIENTS_MAX]
-            subjects = tuple(runtime.subjects.beat(runtime.identity.tag, tag) for tag in some)
-            heard = runtime.directory.heard_incarnations(some)
+            subjects = tuple(self._subjects.beat(self._me.identity.tag, tag) for tag in some)
+            heard = self._trust.directory.heard_incarnations(some)
             yield _Part(places, cut.routes, cut.reads, cut.grants, heard, subjects)
 
     def _cut(self, heartbeat: Heartbeat, routes: list[Checkpoint], reads: list[str]) -> Heartbeat:
         """The heartbeat with these routes and uses only, and the grants for them."""
         addresses = [parse_address(one.address) for one in routes]
         addresses += [parse_address(RouteUse.parse(text).address) for text in reads]
-        grants = grants_about(self._runtime.grants.values(), addresses)
+        grants = grants_about(self._me.grants.values(), addresses)
         return structs.replace(heartbeat, routes=routes, reads=reads, grants=grants)
 
     def _contacts(self) -> Iterator[tuple[bytes, list[RouteUse]]]:
         """Nodes that may be alive, with the routes they use."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         for tag in directory.tags():
             last = directory.last(tag)
             if last is not None and not directory.gone(tag, SILENT_S):
@@ -182,7 +180,7 @@ class Contacts:
         """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""
         for use in uses:
             if use.form == "m" and use.address in self._bridges.outgoing:
-                self._metadata_asked_ns[use.address] = self._runtime.clock.mono_ns()
+                self._metadata_asked_ns[use.address] = self._me.clock.mono_ns()
         addresses = {use.address for use in uses}
         return self._cut(heartbeat, [one for one in heartbeat.routes if one.address in addresses], [])
 
@@ -190,11 +188,11 @@ class Contacts:
         """Whether a node reads the events of a route live, as it has said itself or the voters have."""
         wanted = RouteUse("d", address)
         introduced = any(wanted in uses for uses in self.introduced.values())
-        return introduced or bool(self._runtime.directory.users("d", address))
+        return introduced or bool(self._trust.directory.users("d", address))
 
     def wants_metadata(self, address: str) -> bool:
         """Whether a living node reads the metadata of a route without its payloads."""
-        if self._runtime.directory.users("m", address):
+        if self._trust.directory.users("m", address):
             return True
         asked_ns = self._metadata_asked_ns.get(address)
-        return asked_ns is not None and self._runtime.clock.mono_ns() - asked_ns < MEMBER_TIMEOUT_S * 1e9
+        return asked_ns is not None and self._me.clock.mono_ns() - asked_ns < MEMBER_TIMEOUT_S * 1e9

@@ -29,10 +29,13 @@ from meshfold.core.errors import (
     NotLeader,
     TransportTimeout,
 )
+from meshfold.core.model.problems import Problems
 from meshfold.core.ports import TransportEvent
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.credentials import (
     GRANTED,
@@ -47,7 +50,7 @@ from meshfold.mesh.protocol.credentials import (
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold.security import Grant, Identity, PolicyRecord, prove_possession, voters_hash
+from meshfold.security import Grant, Identity, Keyring, PolicyRecord, prove_possession, voters_hash
 from meshfold.security.identity import utc
 
 __all__ = ("Credentials",)
@@ -88,14 +91,22 @@ class Credentials:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        connection: BrokerConnection,
+        problems: Problems,
         scope: Scope,
         responder: Responder,
         voter_client: VoterClient,
         policy_sync: PolicySync,
         take_part: Callable[[], Awaitable[None]],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._connection = connection
+        self._problems = problems
         self._scope = scope
         self._voter_client = voter_client
         self._policy_sync = policy_sync
@@ -116,8 +127,8 @@ class Credentials:
         self._unsaved: deque[Callable[[], None]] = deque(maxlen=UNSAVED_MAX)
         #: voters and grace period at the last refresh; login and saved keys depend on them
         self._terms: tuple[bytes, int] | None = None
-        runtime.login_current.set()
-        runtime.transport.on_event(self._on_transport_event)
+        connection.login_current.set()
+        connection.transport.on_event(self._on_transport_event)
         policy_sync.on_policy(self._on_policy)
         responder.serve(GRANTED, self.answer_granted)
         responder.serve(SHREDDED, self.answer_shredded)
@@ -131,7 +142,7 @@ class Credentials:
         :raises NoQuorum: if no majority of several voters does
         :raises MeshfoldError: the error that a voter answered with
         """
-        if not self._runtime.grants:
+        if not self._me.grants:
             await self._refresh(renew_login=False)
             return
         async with Subtasks() as subtasks:
@@ -144,7 +155,7 @@ class Credentials:
             ):
                 self._again_s = AGAIN_S
             elif await fetch:
-                await self._runtime.transport.renew()
+                await self._connection.transport.renew()
         await self._begin_taking_part()
 
     def start(self) -> None:
@@ -161,13 +172,13 @@ class Credentials:
     def renew_login_soon(self) -> None:
         """Ask the voters now, and log in again, because the rights of this node have changed."""
         self._renew_login = True
-        self._runtime.login_current.clear()
+        self._connection.login_current.clear()
         self.refresh_soon()
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind != "connected":
             return
-        if not self._runtime.transport.narrow:
+        if not self._connection.transport.narrow:
             self._refused_s = 0.0
             return
         # Random, because the server may have refused many nodes at once.
@@ -177,11 +188,10 @@ class Credentials:
 
     async def _fetch_first(self) -> bool:
         """Ask until a voter answers. Return whether the login at the broker has new rights."""
-        runtime = self._runtime
-        loop = self._runtime.loop
-        several = len(runtime.voters) > 1
-        wait_s = COMMAND_WAIT_S if runtime.quiet else KEYS_WAIT_S
-        if runtime.is_voter and several:
+        loop = self._scope.loop
+        several = len(self._trust.voters) > 1
+        wait_s = COMMAND_WAIT_S if self._me.quiet else KEYS_WAIT_S
+        if self._trust.is_voter and several:
             # Voters need a majority to begin, and may be started by hand.
             wait_s = VOTERS_WAIT_S
         deadline = loop.time() + wait_s
@@ -196,24 +206,25 @@ class Credentials:
                 ask_s = min(2 * ask_s, KEYS_ASK_S_MAX)
 
     def _no_answer(self, error: MeshfoldError, wait_s: float) -> MeshfoldError:
-        runtime = self._runtime
-        if len(runtime.voters) > 1:
+        me = self._me
+        trust = self._trust
+        if len(trust.voters) > 1:
             return NoQuorum(
-                f"{runtime.name} got no keys within {wait_s:.0f} s: {error.what}",
-                fix=f"start the voters that are away: more than half of {len(runtime.voters)} have to run",
+                f"{me.name} got no keys within {wait_s:.0f} s: {error.what}",
+                fix=f"start the voters that are away: more than half of {len(trust.voters)} have to run",
                 group=GROUP,
             )
-        expired = runtime.identity.not_after_ms < runtime.clock.now_ms()
-        until = f"; its identity ended at {utc(runtime.identity.not_after_ms)}" if expired else ""
-        voter = ", ".join(voter.name for voter in runtime.voters)
+        expired = me.identity.not_after_ms < me.clock.now_ms()
+        until = f"; its identity ended at {utc(me.identity.not_after_ms)}" if expired else ""
+        voter = ", ".join(voter.name for voter in trust.voters)
         return TransportTimeout(
-            f"no voter answered {runtime.name} within {wait_s:.0f} s{until}",
+            f"no voter answered {me.name} within {wait_s:.0f} s{until}",
             fix=f"is the hub running? It is the voter {voter}",
             timeout_s=wait_s,
         )
 
     async def _ask_keys(self, ask_s: float) -> MemberKeys:
-        grants = [grant.raw for grant in self._runtime.grants.values()]
+        grants = [grant.raw for grant in self._me.grants.values()]
         request = FetchKeys(grants, nonce=os.urandom(16), login=True)
         try:
             answer = await self._voter_client.ask(KEYS, request, ask_s, self._prove)
@@ -226,11 +237,10 @@ class Credentials:
 
     def _prove(self, voter: Identity, request: FetchKeys, challenge: bytes) -> FetchKeys:
         """Add a proof for one voter that this node holds the key of its grants."""
-        runtime = self._runtime
-        incarnation = self._runtime.graph.incarnation
+        incarnation = self._me.graph.incarnation
         proof = prove_possession(
-            runtime.keys,
-            cluster=runtime.context.cluster,
+            self._me.keys,
+            cluster=self._me.context.cluster,
             verifier_pub=voter.node_pub,
             verb=KEYS.name,
             request=request.signed_part(),
@@ -245,33 +255,30 @@ class Credentials:
         Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds the new grants. Then
         it is saved.
         """
-        runtime = self._runtime
-        problems = self._runtime.problems
-        runtime.known_voters.take(VoterState.decode(answer.voter_state))
+        me = self._me
+        trust = self._trust
+        problems = self._problems
+        trust.known_voters.take(VoterState.decode(answer.voter_state))
         record = PolicyRecord.parse(answer.policy)
-        if record.voters != voters_hash(runtime.voters):
+        if record.voters != voters_hash(trust.voters):
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
         self._terms = record.voters, record.grace_ms
         self._policy_sync.take(answer.policy, fresh=True)
         self._policy_sync.install(answer.packet)
-        now_ms = runtime.clock.now_ms()
+        now_ms = me.clock.now_ms()
         renewed = self._apply_identities(answer)
-        held = {grant.raw for grant in runtime.grants.values()}
+        held = {grant.raw for grant in me.grants.values()}
         grants = [Grant.parse(raw) for raw in answer.grants if raw not in held]
-        fresh = [
-            grant
-            for grant in grants
-            if grant.tag == runtime.identity.tag and grant.hash not in runtime.grants
-        ]
-        runtime.grants.update({grant.hash: grant for grant in fresh})
+        fresh = [grant for grant in grants if grant.tag == me.identity.tag and grant.hash not in me.grants]
+        me.grants.update({grant.hash: grant for grant in fresh})
         self._drop_expired(confirmed=set(answer.grants))
         # Other nodes look only at the first grants that they are shown.
-        last_first = sorted(runtime.grants.values(), key=lambda grant: -grant.not_after_ms)
-        runtime.grants = {grant.hash: grant for grant in last_first}
-        for grant in runtime.grants.values():
+        last_first = sorted(me.grants.values(), key=lambda grant: -grant.not_after_ms)
+        me.grants = {grant.hash: grant for grant in last_first}
+        for grant in me.grants.values():
             # A grant that was invalid at the start may be valid now, because the clock was wrong.
             with contextlib.suppress(FrameRejected):
-                runtime.book.add(grant, now_ms)
+                trust.book.add(grant, now_ms)
                 problems.clear(f"grant {grant.hash.hex()[:12]}")
         self._unsaved_grants.update(grant.hash for grant in fresh)
         self._unsaved += renewed
@@ -291,34 +298,33 @@ class Credentials:
 
         :param confirmed: records of the grants that a voter still accepts. They stay, because our clock may be ahead
         """
-        runtime = self._runtime
-        now_ms = runtime.clock.now_ms()
+        me = self._me
+        now_ms = me.clock.now_ms()
         expired = [
             grant.hash
-            for grant in runtime.grants.values()
+            for grant in me.grants.values()
             if grant.not_after_ms < now_ms and grant.raw not in confirmed
         ]
         for grant_hash in expired:
-            del runtime.grants[grant_hash]
-            runtime.problems.clear(f"grant {grant_hash.hex()[:12]}")
+            del me.grants[grant_hash]
+            self._problems.clear(f"grant {grant_hash.hex()[:12]}")
         if expired:
-            self._unsaved.append(partial(runtime.store.remove, expired))
+            self._unsaved.append(partial(me.store.remove, expired))
 
     async def _save(self, login: str, grace_ms: int) -> bool:
         """Write a login, and what else is not on disk yet. Return whether the login has new rights."""
-        runtime = self._runtime
         while self._unsaved:
             await asyncio.to_thread(self._unsaved[0])
             self._unsaved.popleft()
-        grants = [grant for grant in runtime.grants.values() if grant.hash in self._unsaved_grants]
-        save = partial(runtime.store.save, grants, runtime.directory.trust)
+        grants = [grant for grant in self._me.grants.values() if grant.hash in self._unsaved_grants]
+        save = partial(self._me.store.save, grants, self._trust.directory.trust)
         try:
             changed = await asyncio.to_thread(save, login, grace_ms // 1000)
-            runtime.problems.clear("login")
+            self._problems.clear("login")
         except FrameRejected as error:
             # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
             self._incomplete = True
-            runtime.problems.report("login", f"the login that a voter sent was not taken: {error}")
+            self._problems.report("login", f"the login that a voter sent was not taken: {error}")
             changed = await asyncio.to_thread(save, "")
         self._unsaved_grants.clear()
         return changed
@@ -328,24 +334,25 @@ class Credentials:
 
         :raises FrameRejected: if one does not verify, or has another key
         """
-        runtime = self._runtime
-        store = self._runtime.store
+        me = self._me
+        trust = self._trust
+        store = self._me.store
         save = list[Callable[[], None]]()
         raw = answer.identity
-        if raw and raw != runtime.identity.raw:
-            identity = runtime.directory.admit(raw)
-            if identity.node_pub != runtime.identity.node_pub:
+        if raw and raw != me.identity.raw:
+            identity = trust.directory.admit(raw)
+            if identity.node_pub != me.identity.node_pub:
                 raise FrameRejected("member", "another node's identity")
             save.append(partial(store.save_identity, identity, answer.narrow))
-            runtime.identity = identity
+            me.identity = identity
         voters = tuple(answer.voters)
         if (
-            runtime.known_voters.current is None
+            trust.known_voters.current is None
             and voters
-            and voters != tuple(voter.raw for voter in runtime.voters)
+            and voters != tuple(voter.raw for voter in trust.voters)
         ):
-            admitted = [runtime.directory.admit(renewed) for renewed in voters]
-            if {renewed.node_pub for renewed in admitted} != {voter.node_pub for voter in runtime.voters}:
+            admitted = [trust.directory.admit(renewed) for renewed in voters]
+            if {renewed.node_pub for renewed in admitted} != {voter.node_pub for voter in trust.voters}:
                 raise FrameRejected("member", "other voters")
             if voters == tuple(renewed.raw for renewed in admitted):
                 save.append(partial(store.save_voters, voters))
@@ -355,18 +362,18 @@ class Credentials:
         wake = self._policy_sync.refresh_needed
         while True:
             pause_s = self._again_s or (RETRY_S if self._incomplete else REFRESH_S)
-            await wait_for_event(wake, pause_s if self._runtime.grants else GRANTLESS_S)
+            await wait_for_event(wake, pause_s if self._me.grants else GRANTLESS_S)
             wake.clear()
             renew_login = self._renew_login
             self._renew_login = False
             await self._refresh(renew_login=renew_login)
             if not self._renew_login:
-                self._runtime.login_current.set()
+                self._connection.login_current.set()
 
     async def _refresh(self, *, renew_login: bool) -> None:
         """Ask the voters, and log in again if the rights of the login have changed."""
-        runtime = self._runtime
-        had_grants = bool(runtime.grants)
+        me = self._me
+        had_grants = bool(me.grants)
         self._incomplete = False
         again_s = min(max(2 * self._again_s, AGAIN_S), RETRY_S)
         self._again_s = 0.0
@@ -374,9 +381,9 @@ class Credentials:
             changed = await self._install(await self._ask_keys(min(REFRESH_ASK_S + again_s, KEYS_ASK_S_MAX)))
             if changed or renew_login:
                 await self._log_in()
-            if runtime.grants:
+            if me.grants:
                 await self._begin_taking_part()
-            runtime.problems.clear("keys")
+            self._problems.clear("keys")
             if self._misses_copies():
                 self._again_s = again_s
         except (MeshfoldError, OSError) as error:
@@ -384,32 +391,32 @@ class Credentials:
                 self._again_s = again_s
             if isinstance(error, GrantRevoked):
                 # A node without grants cannot open the policy that revokes them, so it applies the revocation itself.
-                policy = runtime.book.policy
-                revoked = policy.revoked | frozenset(runtime.grants)
-                runtime.book.set_policy(replace(policy, revoked=revoked))
-                runtime.store.disable(runtime.grants)
-                runtime.grants.clear()
-                runtime.keyring.forget_past()
+                policy = self._trust.book.policy
+                revoked = policy.revoked | frozenset(me.grants)
+                self._trust.book.set_policy(replace(policy, revoked=revoked))
+                me.store.disable(me.grants)
+                me.grants.clear()
+                self._keyring.forget_past()
             elif type(error) is GrantDenied:
                 # No grant is left, and none will be renewed. So the node asks as often as one that never had any.
                 self._drop_expired(confirmed=())
             # For a node without a grant this error is the normal answer.
             self._incomplete = True
             if had_grants:
-                runtime.problems.report("keys", f"keys and grants not refreshed: {error}")
-            if renew_login and not runtime.transport.narrow:
+                self._problems.report("keys", f"keys and grants not refreshed: {error}")
+            if renew_login and not self._connection.transport.narrow:
                 # The last grant may be revoked: the broker must not allow more than what is left.
                 with contextlib.suppress(MeshfoldError):
                     await self._log_in()
 
     async def _log_in(self) -> None:
         async with self._logging_in:
-            await self._runtime.transport.renew()
+            await self._connection.transport.renew()
 
     def _misses_copies(self) -> bool:
         """Whether a grant is from the issuer of a removed voter, and its copy has not arrived yet."""
-        former = {issuer.grant_pub for issuer in self._runtime.known_voters.former_issuers()}
-        grants = self._runtime.book.grants_of(self._runtime.identity.tag)
+        former = {issuer.grant_pub for issuer in self._trust.known_voters.former_issuers()}
+        grants = self._trust.book.grants_of(self._me.identity.tag)
         lasting = [grant.capabilities for grant in grants if grant.links[-1].issuer_pub not in former]
         return any(grant.capabilities not in lasting for grant in grants)
 
@@ -420,28 +427,28 @@ class Credentials:
 
     def _on_policy(self, record: PolicyRecord) -> None:
         """Drop our grants that a newer policy revokes. Refresh if it has other voters or another grace period."""
-        runtime = self._runtime
+        me = self._me
         if self._started and self._terms != (record.voters, record.grace_ms):
             self.refresh_soon()
         revoked = [
             grant_hash
-            for grant_hash, grant in runtime.grants.items()
+            for grant_hash, grant in me.grants.items()
             if any(link.hash in record.revoked or link.issuer_pub in record.revoked for link in grant.links)
         ]
         for grant_hash in revoked:
-            del runtime.grants[grant_hash]
+            del me.grants[grant_hash]
         if revoked:
-            runtime.keyring.forget_past()
-            runtime.store.disable(revoked)
+            self._keyring.forget_past()
+            me.store.disable(revoked)
             self.renew_login_soon()
 
     async def answer_granted(self, sender: Identity, request: Nothing) -> Nothing:
         """Answer `granted`: a voter has a new grant for this node, or one of its grants has expired."""
-        self._runtime.require_voter(sender)
+        self._trust.require_voter(sender)
         self.renew_login_soon()
         return NOTHING
 
     async def answer_shredded(self, sender: Identity, request: ShreddedEpoch) -> Erased:
         """Answer `shredded`: whether an epoch is erased here."""
-        self._runtime.require_voter(sender)
+        self._trust.require_voter(sender)
         return Erased(await self._policy_sync.has_shredded(request.name))

@@ -15,7 +15,9 @@ from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import HEARTBEAT_S
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold.mesh.presence.heartbeats import Heartbeats
@@ -48,7 +50,9 @@ class Discovery:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        refusals: Refusals,
         scope: Scope,
         requester: Requester,
         voter_client: VoterClient,
@@ -57,7 +61,9 @@ class Discovery:
         heartbeats: Heartbeats,
         receiver: HeartbeatReceiver,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._refusals = refusals
         self._scope = scope
         self._requester = requester
         self._voter_client = voter_client
@@ -65,12 +71,16 @@ class Discovery:
         self._contacts = contacts
         self._heartbeats = heartbeats
         self._receiver = receiver
-        self._saved = SavedContacts(runtime)
-        self._introductions = Introductions(runtime, bridges, contacts, self._saved, self._ask_for_contacts)
-        self.member_list = MemberSubscriber(runtime, scope, partial(self._ask_any, ALIVE))
+        self._saved = SavedContacts(me, trust)
+        self._introductions = Introductions(
+            me, trust, refusals, bridges, contacts, self._saved, self._ask_for_contacts
+        )
+        self.member_list = MemberSubscriber(
+            trust.known_voters, trust.directory, scope, partial(self._ask_any, ALIVE)
+        )
         # A former voter no longer receives all heartbeats, and has to be introduced.
-        runtime.known_voters.on_change(self._introductions.ask_all_again)
-        runtime.known_voters.on_change(self.seek)
+        trust.known_voters.on_change(self._introductions.ask_all_again)
+        trust.known_voters.on_change(self.seek)
         self._waiting: list[asyncio.Future[None]] = []
         self._wake = asyncio.Event()
         self._started = False
@@ -118,38 +128,36 @@ class Discovery:
                 try:
                     await self._find_contacts()
                 except FrameRejected as error:
-                    self._runtime.refusals.reject(error.reason, "a voter's answer about contacts")
+                    self._refusals.reject(error.reason, "a voter's answer about contacts")
                 except MeshfoldError:
                     # No voter answers. The known contacts stay in touch, and the voters are asked again.
                     pass
             for one in waiting:
                 if not one.done():
                     one.set_result(None)
-            if self._runtime.quiet and self._bridges.reads():
+            if self._me.quiet and self._bridges.reads():
                 pause_s = HEARTBEAT_S
             else:
                 pause_s = min(2 * pause_s, SEEK_S_MAX) if self._introductions.unsettled() else REFRESH_S
 
     async def _find_contacts(self) -> None:
-        runtime = self._runtime
-        if not runtime.quiet:
+        if not self._me.quiet:
             # The voters should know what we use and own before they are asked who else does.
             await self._heartbeats.beat()
         await self._introductions.run_round()
         introduced = self._contacts.introduced
-        if runtime.quiet:
+        if self._me.quiet:
             await all_of(self._follow(tag) for tag in introduced)
         elif introduced:
             await self._heartbeats.beat()
 
     async def _follow(self, owner: bytes) -> None:
         """Ask an owner for its heartbeat, because it sends none to a node that sends none."""
-        runtime = self._runtime
-        identity = runtime.directory.lookup(owner)
+        identity = self._trust.directory.lookup(owner)
         assert identity is not None
         with contextlib.suppress(MeshfoldError):
             parts = [
-                await self._requester.ask(identity, HEARTBEAT, Follow(uses, runtime.graph.incarnation))
+                await self._requester.ask(identity, HEARTBEAT, Follow(uses, self._me.graph.incarnation))
                 for uses in pages(self._bridges.reads())
             ]
             if len({part.incarnation for part in parts}) == 1:
@@ -168,7 +176,7 @@ class Discovery:
     ) -> _View:
         """The answer of the first voter whose clock is right, or else of any. Each voter receives all heartbeats."""
         answer = None
-        for left in reversed(range(len(self._runtime.voters))):
+        for left in reversed(range(len(self._trust.voters))):
             try:
                 answer = await self._voter_client.ask_once(call, request, timeout_s)
             except (TransportTimeout, TransportClosed):
@@ -188,7 +196,7 @@ class Discovery:
         :raises GrantDenied: if this node holds no grant
         """
         member = await self._ask_any(FIND_MEMBER, FindMember(name, id))
-        return self._runtime.directory.admit(member.identity) if member.identity else None
+        return self._trust.directory.admit(member.identity) if member.identity else None
 
     async def find_runner(self, producer: bytes) -> Identity | None:
         """Return the living member that runs the task with a producer id, or None. Raises as `VoterClient.ask`."""
@@ -203,4 +211,4 @@ class Discovery:
         try:
             return await self.member_list.everyone()
         except (TransportTimeout, TransportClosed):
-            return Everyone([*self._runtime.directory.present(), *self._saved.nearby()], [], complete=False)
+            return Everyone([*self._trust.directory.present(), *self._saved.nearby()], [], complete=False)

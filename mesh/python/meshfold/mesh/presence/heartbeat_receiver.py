@@ -21,14 +21,17 @@ from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message, Subscribed, TransportEvent
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.live.catch_up import Producer
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.introduced import Introduced
+from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.heartbeat_stream import PULSE, RESYNC, StreamReader
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Difference, Heartbeat, decode
 from meshfold.mesh.rpc.clock_check import ClockCheck
-from meshfold.mesh.rpc.sealed_messages import Introduced
-from meshfold.security import Header, Identity, StartRecord
+from meshfold.security import Header, Identity, Opener, StartRecord
 from meshfold.security.allowance import Allowance
 
 __all__ = ("HeartbeatReceiver",)
@@ -64,7 +67,11 @@ class HeartbeatReceiver:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        connection: BrokerConnection,
+        records: Records,
         scope: Scope,
         bridges: Bridges,
         clock_check: ClockCheck,
@@ -72,7 +79,11 @@ class HeartbeatReceiver:
         keys_wanted: asyncio.Event,
     ) -> None:
         self._keys_wanted = keys_wanted
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._connection = connection
+        self._records = records
         self._bridges = bridges
         self._clock_check = clock_check
         self._heartbeats = heartbeats
@@ -83,15 +94,15 @@ class HeartbeatReceiver:
         self._followed: dict[str, _Followed] = {}
         self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
         self._echo_ns: int | None = None
-        runtime.transport.on_event(self._on_transport_event)
-        runtime.known_voters.on_change(self._follow_role)
+        connection.transport.on_event(self._on_transport_event)
+        trust.known_voters.on_change(self._follow_role)
 
     async def start(self) -> None:
         """Subscribe to what a node of this role receives, and to nothing else. Idempotent."""
         async with self._subscribing:
             wanted = self._subjects()
             for subject in sorted(wanted - self._subscriptions.keys()):
-                self._subscriptions[subject] = await self._runtime.transport.subscribe(
+                self._subscriptions[subject] = await self._connection.transport.subscribe(
                     subject, self._on_message
                 )
             for subject in self._subscriptions.keys() - wanted:
@@ -108,17 +119,17 @@ class HeartbeatReceiver:
 
     def _subjects(self) -> set[str]:
         """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""
-        subjects = self._runtime.subjects
-        own = self._runtime.identity.tag
-        if self._runtime.quiet:
+        subjects = self._connection.subjects
+        own = self._me.identity.tag
+        if self._me.quiet:
             return {subjects.voter_beats}
-        if self._runtime.is_voter:
+        if self._trust.is_voter:
             return {subjects.beats, subjects.beats_to(own)}
         return {subjects.voter_beats, subjects.node("h", own), subjects.beats_to(own)}
 
     def echo_age_s(self) -> float | None:
         """Seconds since one of our own heartbeats came back, which proves that our messages arrive. None if none did yet."""
-        return None if self._echo_ns is None else (self._runtime.clock.mono_ns() - self._echo_ns) / 1e9
+        return None if self._echo_ns is None else (self._me.clock.mono_ns() - self._echo_ns) / 1e9
 
     def _on_message(self, message: Message) -> None:
         try:
@@ -129,23 +140,22 @@ class HeartbeatReceiver:
             else:
                 self._on_signed(message)
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, message.subject)
+            self._records.refusals.reject(error.reason, message.subject)
         except KeyMissing:
-            self._runtime.refusals.reject("epoch", message.subject)
+            self._records.refusals.reject("epoch", message.subject)
             self._keys_wanted.set()
 
     def _on_pulse(self, message: Message) -> None:
-        runtime = self._runtime
         followed = self._followed.get(message.subject)
-        now_ms = runtime.clock.now_ms()
-        mono_ms = runtime.clock.mono_ms()
+        now_ms = self._me.clock.now_ms()
+        mono_ms = self._me.clock.mono_ms()
         if followed is None or not followed.stream.take_pulse(message.data, now_ms):
             self._ask_for_whole(message.subject)
             return
-        if runtime.is_retired(followed.sender):
+        if self._trust.is_retired(followed.sender):
             raise FrameRejected("revoked", f"{followed.sender.name} was retired")
         try:
-            runtime.opener.starts.check(
+            self._opener.starts.check(
                 followed.sender.tag, followed.incarnation, now_ms << 16, now_ms, mono_ms
             )
         except FrameRejected:
@@ -169,17 +179,16 @@ class HeartbeatReceiver:
             if not heartbeat.more:
                 self._ask_for_whole(message.subject)
             return
-        self._advance(followed, self._runtime.clock.mono_ms(), paid=not heartbeat.base)
+        self._advance(followed, self._me.clock.mono_ms(), paid=not heartbeat.base)
         if followed.stream.heartbeat.closing and not heartbeat.more:
             del self._followed[message.subject]
 
     def _ask_for_whole(self, subject: str) -> None:
         """Ask the sender on a subject for a whole heartbeat. That needs no signature: it changes nothing but the size."""
-        runtime = self._runtime
-        subjects = self._runtime.subjects
+        subjects = self._connection.subjects
         with contextlib.suppress(TransportClosed):
-            to = subjects.beat(runtime.identity.tag, subjects.sender_of_beat(subject))
-            runtime.transport.send(to, RESYNC + subject.encode())
+            to = subjects.beat(self._me.identity.tag, subjects.sender_of_beat(subject))
+            self._connection.transport.send(to, RESYNC + subject.encode())
 
     def _advance(self, followed: _Followed, mono_ms: int, *, paid: bool = False) -> None:
         """Apply the newest heartbeat of a stream, if it is complete.
@@ -189,15 +198,15 @@ class HeartbeatReceiver:
         difference = followed.stream.difference
         if difference is None:
             return
-        runtime = self._runtime
+        me = self._me
         sender = followed.sender
         incarnation = followed.incarnation
         heartbeat = followed.stream.heartbeat
-        if incarnation == runtime.graph.incarnation and runtime.is_ours(sender):
+        if incarnation == me.graph.incarnation and me.is_ours(sender):
             self._echo_ns = mono_ms * 1_000_000
             return
         if self._is_still_entitled(followed, difference, mono_ms):
-            runtime.opener.checkpoint(sender.tag, incarnation, _floors(difference.routes))
+            self._opener.checkpoint(sender.tag, incarnation, _floors(difference.routes))
             if self._uses_ours(difference.reads):
                 self._heartbeats.beat_soon()
             self._take(sender, incarnation, heartbeat, difference)
@@ -206,50 +215,50 @@ class HeartbeatReceiver:
         if not paid:
             # The checks take as long as for the whole heartbeat, however short this message was.
             size = followed.size + RECHECK_BYTES * (len(heartbeat.routes) + len(heartbeat.reads))
-            self._read_bytes.spend(sender.tag, size, runtime.clock.mono_ns())
+            self._read_bytes.spend(sender.tag, size, me.clock.mono_ns())
         if self.apply(sender, incarnation, heartbeat):
-            followed.standing = runtime.book.standing_of(sender.tag)
+            followed.standing = self._trust.book.standing_of(sender.tag)
             followed.until_ms = mono_ms + RECHECK_MS
 
     def _is_still_entitled(self, followed: _Followed, difference: Difference, mono_ms: int) -> bool:
         """Whether the sender was entitled to all of its last heartbeat, and is to what this one adds."""
-        runtime = self._runtime
+        trust = self._trust
         sender = followed.sender
-        if mono_ms >= followed.until_ms or followed.standing != runtime.book.standing_of(sender.tag):
+        if mono_ms >= followed.until_ms or followed.standing != trust.book.standing_of(sender.tag):
             return False
-        if followed.stream.heartbeat.groups and sender.tag not in runtime.voters_by_tag:
+        if followed.stream.heartbeat.groups and sender.tag not in trust.voters_by_tag:
             return False
         if not difference.shared and not difference.reads:
             return True
         try:
-            owned = runtime.claims.owned(sender, difference.shared)
-            used = runtime.claims.used(sender, difference.reads)
+            owned = trust.claims.owned(sender, difference.shared)
+            used = trust.claims.used(sender, difference.reads)
         except FrameRejected:
             # The check of the whole heartbeat refuses it, and counts that.
             return False
         return len(owned) == len(difference.shared) and len(used) == len(difference.reads)
 
     def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
-        runtime = self._runtime
-        subjects = self._runtime.subjects
+        me = self._me
+        subjects = self._connection.subjects
         introduced = Introduced.parse(message.data)
-        sender = runtime.directory.admit(introduced.identity)
-        if runtime.is_retired(sender):
+        sender = self._trust.directory.admit(introduced.identity)
+        if self._trust.is_retired(sender):
             raise FrameRejected("revoked", f"{sender.name} was retired")
         theirs = subjects.node("h", sender.tag)
-        to_us = subjects.beat(sender.tag, runtime.identity.tag)
+        to_us = subjects.beat(sender.tag, me.identity.tag)
         if message.subject not in (theirs, to_us, subjects.voter_beat(sender.tag)):
             raise FrameRejected("role", "a heartbeat on another node's subject")
         try:
-            opened = runtime.opener.open_members(introduced.sealed, theirs)
+            opened = self._opener.open_members(introduced.sealed, theirs)
         except FrameRejected as error:
             if error.reason in WRONG_TIME:
                 self._clock_check.suspect(sender)
             raise
         if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
             raise FrameRejected("kind", "not this node's heartbeat")
-        self._read_bytes.spend(sender.tag, len(introduced.sealed), runtime.clock.mono_ns())
-        runtime.clock.witness(opened.header.hlc)
+        self._read_bytes.spend(sender.tag, len(introduced.sealed), me.clock.mono_ns())
+        me.clock.witness(opened.header.hlc)
         heartbeat = decode(opened.body, Heartbeat)
         if heartbeat.name != sender.name:
             raise FrameRejected("member", f"{sender.name} calls itself {heartbeat.name[:60]!r}")
@@ -257,24 +266,25 @@ class HeartbeatReceiver:
 
     def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
         """Check and apply the heartbeat of another incarnation than ours. Return whether all of it was accepted."""
-        runtime = self._runtime
-        runtime.add_grants(sender, heartbeat.grants)
+        self._trust.add_grants(sender, heartbeat.grants)
         try:
             entitled = self._entitled(sender, heartbeat)
             self._apply_security(sender, incarnation, entitled)
         except FrameRejected as error:
-            runtime.refusals.reject(error.reason, f"heartbeat of {sender.name}")
+            self._records.refusals.reject(error.reason, f"heartbeat of {sender.name}")
             return False
-        if runtime.is_ours(sender) and not runtime.quiet:
+        if self._me.is_ours(sender) and not self._me.quiet:
             return False
         if self._is_new_user(sender, incarnation, entitled):
             self._heartbeats.beat_soon()
         self._take(sender, incarnation, entitled)
-        return entitled is heartbeat and all(runtime.book.has(sender.tag, raw) for raw in heartbeat.grants)
+        return entitled is heartbeat and all(
+            self._trust.book.has(sender.tag, raw) for raw in heartbeat.grants
+        )
 
     def _is_new_user(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
         """Whether the sender has begun to use one of our routes, and so waits for our heartbeat."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         last = directory.last(sender.tag) if directory.incarnation(sender.tag) == incarnation else None
         return self._uses_ours(set(heartbeat.reads).difference(last.reads if last is not None else ()))
 
@@ -285,7 +295,7 @@ class HeartbeatReceiver:
         self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
     ) -> None:
         """Pass a checked heartbeat to the directory and the bridges."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         former = directory.incarnation(sender.tag)
         last = directory.last(sender.tag)
         if directory.heard(sender.tag, incarnation, heartbeat, difference) and former is not None:
@@ -302,13 +312,13 @@ class HeartbeatReceiver:
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
-        claims = self._runtime.claims
+        claims = self._trust.claims
         owned = set(claims.owned(sender, (route.address for route in heartbeat.routes)))
         entitled = structs.replace(
             heartbeat,
             routes=[route for route in heartbeat.routes if route.address in owned],
             reads=[str(use) for use in claims.used(sender, heartbeat.reads)],
-            groups=heartbeat.groups if sender.tag in self._runtime.voters_by_tag else [],
+            groups=heartbeat.groups if sender.tag in self._trust.voters_by_tag else [],
         )
         return heartbeat if entitled == heartbeat else entitled
 
@@ -317,38 +327,38 @@ class HeartbeatReceiver:
 
         :raises FrameRejected: if a record in it does not verify
         """
-        runtime = self._runtime
-        opener = self._runtime.opener
-        if runtime.is_ours(sender) and heartbeat.start and runtime.start_record is not None:
+        me = self._me
+        opener = self._opener
+        if me.is_ours(sender) and heartbeat.start and me.start_record is not None:
             life = incarnation.hex()
-            runtime.problems.report(
+            self._records.problems.report(
                 f"life {life}", f"ALARM: another process is this node, in its life {life}"
             )
         if heartbeat.start:
             self._note_start(sender, incarnation, heartbeat.start)
         if heartbeat.wrap:
-            runtime.directory.take_wrap(sender.tag, heartbeat.wrap)
+            self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
         floors = _floors(heartbeat.routes)
         opener.checkpoint(sender.tag, incarnation, floors)
-        hears_us = heartbeat.heard.get(runtime.identity.tag.hex()) == runtime.graph.incarnation
+        hears_us = heartbeat.heard.get(me.identity.tag.hex()) == me.graph.incarnation
         if hears_us and opener.replay.guarded:
             opener.replay.prove(
                 sender.tag, incarnation, {address.digest: floor for address, floor in floors.items()}
             )
 
     def _note_start(self, sender: Identity, incarnation: bytes, raw: bytes) -> None:
-        starts = self._runtime.opener.starts
+        starts = self._opener.starts
         newest = starts.newest(sender.tag)
         if newest is not None and newest.raw == raw:
             return
-        record = StartRecord.parse(raw, cluster=self._runtime.context.cluster)
+        record = StartRecord.parse(raw, cluster=self._me.context.cluster)
         if record.node_pub != sender.node_pub or record.incarnation != incarnation:
             raise FrameRejected("incarnation", "the start record of another incarnation")
-        starts.note(record, self._runtime.clock.mono_ms())
+        starts.note(record, self._me.clock.mono_ms())
 
     def note_silent(self) -> None:
         """Note that producers which fell silent have ended without a clean stop."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         for tag in directory.tags():
             heartbeat = directory.last(tag)
             incarnation = directory.incarnation(tag)

@@ -20,16 +20,18 @@ from meshfold.core.errors import FrameRejected, KeyMissing, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import TransportEvent
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.directory import HEARTBEAT_S
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.introduced import introduce
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.heartbeat_stream import NAMES_MAX, StreamWriter
 from meshfold.mesh.protocol.contacts import HEARTBEAT, Follow, Followed
 from meshfold.mesh.protocol.elections import GroupRow
 from meshfold.mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.rpc.sealed_messages import introduce
-from meshfold.security import Identity
+from meshfold.security import Identity, Sealer
 from meshfold.security.allowance import Allowance
 
 __all__ = ("Heartbeats",)
@@ -48,14 +50,20 @@ class Heartbeats:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealer: Sealer,
+        connection: BrokerConnection,
         scope: Scope,
         responder: Responder,
         bridges: Bridges,
         contacts: Contacts,
         groups: Callable[[], list[GroupRow]],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._sealer = sealer
+        self._connection = connection
         self._scope = scope
         self._bridges = bridges
         self._contacts = contacts
@@ -72,7 +80,7 @@ class Heartbeats:
         self._early = Allowance(EARLY_MAX, EARLY_PER_S)
         self._resyncs = Allowance(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
         self._soon: asyncio.Handle | None = None
-        runtime.transport.on_event(self._on_transport_event)
+        connection.transport.on_event(self._on_transport_event)
         responder.serve(HEARTBEAT, self.answer)
 
     @property
@@ -88,12 +96,12 @@ class Heartbeats:
 
     async def _run(self) -> None:
         while True:
-            if self._runtime.transport.connected:
+            if self._connection.transport.connected:
                 self._bridges.heartbeat_sent()
                 self._try_beat()
-            due = self._runtime.loop.time() + HEARTBEAT_S
+            due = self._scope.loop.time() + HEARTBEAT_S
             await asyncio.sleep(HEARTBEAT_S)
-            self.delays_ms.append(int(1000 * (self._runtime.loop.time() - due)))
+            self.delays_ms.append(int(1000 * (self._scope.loop.time() - due)))
 
     def _try_beat(self) -> None:
         self._soon = None
@@ -109,7 +117,7 @@ class Heartbeats:
         """Send a heartbeat before its time, because a node waits for it. Does nothing if that happened too often."""
         if self._soon is None:
             with contextlib.suppress(FrameRejected):
-                self._early.spend(b"", 1, self._runtime.clock.mono_ns())
+                self._early.spend(b"", 1, self._me.clock.mono_ns())
                 self._soon = self._scope.call_soon(self._try_beat)
 
     def resync(self, subject: str) -> None:
@@ -117,7 +125,7 @@ class Heartbeats:
         for subjects in [subjects for subjects in self._streams if subject in subjects]:
             with contextlib.suppress(FrameRejected):
                 names = self._streams[subjects].names
-                self._resyncs.spend(subjects[0].encode(), names, self._runtime.clock.mono_ns())
+                self._resyncs.spend(subjects[0].encode(), names, self._me.clock.mono_ns())
                 del self._streams[subjects]
                 self.beat_soon()
 
@@ -126,7 +134,6 @@ class Heartbeats:
         self._beat(closing=closing)
 
     def _beat(self, *, closing: bool) -> None:
-        runtime = self._runtime
         self._counter += 1
         self._last = self._compose(self._counter, closing)
         # A stream is kept only if its heartbeat was sent.
@@ -134,71 +141,68 @@ class Heartbeats:
         self._streams = {}
         for heartbeat, subjects in self._contacts.address(self._last):
             stream = streams.get(subjects) or StreamWriter()
-            short = stream.shorten(heartbeat, runtime.clock.now_ms(), runtime.policy_epoch)
+            short = stream.shorten(heartbeat, self._me.clock.now_ms(), self._trust.policy_epoch)
             for message in [short] if isinstance(short, bytes) else short:
                 self._send(message, subjects)
             self._streams[subjects] = stream
 
     def _compose(self, counter: int, closing: bool) -> Heartbeat:
         """The whole heartbeat. `Contacts` cuts it down for each recipient."""
-        runtime = self._runtime
+        me = self._me
         return Heartbeat(
-            name=runtime.identity.name,
-            grants=[grant.raw for grant in runtime.grants.values()],
+            name=me.identity.name,
+            grants=[grant.raw for grant in me.grants.values()],
             pid=os.getpid(),
             counter=counter,
             heard={},
             routes=self._bridges.checkpoints(),
             reads=self._bridges.reads(),
             groups=self._groups(),
-            start=runtime.start_record.raw if runtime.start_record is not None else b"",
-            wrap=runtime.wrap_record,
+            start=me.start_record.raw if me.start_record is not None else b"",
+            wrap=me.wrap_record,
             closing=closing,
         )
 
     def _send(self, short: Heartbeat | bytes, subjects: tuple[str, ...]) -> None:
         data = short if isinstance(short, bytes) else self._seal(short)
         for subject in subjects:
-            self._runtime.transport.send(subject, data)
+            self._connection.transport.send(subject, data)
 
     def _seal(self, heartbeat: Heartbeat) -> bytes:
-        runtime = self._runtime
-        own = self._runtime.identity.tag
-        subject = runtime.subjects.node("h", own)
+        own = self._me.identity.tag
+        subject = self._connection.subjects.node("h", own)
         # Sealed for the sender's own subject, so that all recipients get the same bytes.
-        frame = runtime.sealer.seal_members(
+        frame = self._sealer.seal_members(
             FrameKind.HEARTBEAT,
             encode(heartbeat),
-            hlc=runtime.clock.stamp(),
-            policy_epoch=runtime.policy_epoch,
+            hlc=self._me.clock.stamp(),
+            policy_epoch=self._trust.policy_epoch,
             subject=subject,
         )
-        return introduce(runtime.identity, frame)
+        return introduce(self._me.identity, frame)
 
     async def answer(self, sender: Identity, request: Follow) -> Followed:
         """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and sends none itself.
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
-        runtime = self._runtime
-        uses = runtime.claims.used(sender, request.uses)
+        uses = self._trust.claims.used(sender, request.uses)
         part = self._contacts.follow(uses, self._last or self._compose(0, False))
         heard = {sender.tag.hex(): request.incarnation}
-        return Followed(structs.replace(part, heard=heard), runtime.graph.incarnation)
+        return Followed(structs.replace(part, heard=heard), self._me.graph.incarnation)
 
     def _send_last(self) -> None:
         """Send the final counters, if the transport still works."""
-        if self._runtime.transport.connected:
+        if self._connection.transport.connected:
             with contextlib.suppress(TransportClosed, KeyMissing):
                 self._beat(closing=not self.failure)
 
     def _send_failure(self) -> None:
         """Tell the voters, and nobody else, why this node ends. It has no routes, because they may be the cause."""
-        runtime = self._runtime
-        if not self.failure or not runtime.transport.connected:
+        if not self.failure or not self._connection.transport.connected:
             return
         heartbeat = Heartbeat(
-            name=runtime.identity.name,
+            name=self._me.identity.name,
             grants=[],
             pid=os.getpid(),
             counter=self._counter + 1,
@@ -208,4 +212,4 @@ class Heartbeats:
             failure=self.failure[:FAILURE_CHARS_MAX].encode(errors="replace").decode(),
         )
         with contextlib.suppress(TransportClosed, KeyMissing):
-            self._send(heartbeat, (runtime.subjects.node("h", runtime.identity.tag),))
+            self._send(heartbeat, (self._connection.subjects.node("h", self._me.identity.tag),))

@@ -13,8 +13,10 @@ from msgspec import structs
 from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.directory import MEMBERS_MAX
+from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.route_claims import RouteUse
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.presence.saved_contacts import SavedContacts
 from meshfold.mesh.protocol.contacts import Contact, ContactPage, FindContacts
@@ -31,13 +33,17 @@ class Introductions:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        refusals: Refusals,
         bridges: Bridges,
         contacts: Contacts,
         saved: SavedContacts,
         ask: Callable[[FindContacts], Awaitable[ContactPage]],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._refusals = refusals
         self._bridges = bridges
         self._contacts = contacts
         self._saved = saved
@@ -62,7 +68,7 @@ class Introductions:
         return self._incomplete or bool(self._without_owner())
 
     def _without_owner(self) -> set[str]:
-        owners = self._runtime.directory.owners
+        owners = self._trust.directory.owners
         return {use for use in self._bridges.reads() if not owners(RouteUse.parse(use).address)}
 
     def _due(self) -> list[str]:
@@ -114,17 +120,16 @@ class Introductions:
 
     def _introduce(self, asked: list[str], rows: list[Contact]) -> None:
         """Verify and save contacts. They replace those that were introduced for the names that were asked about."""
-        runtime = self._runtime
         introduced = self._still_introduced(set(asked))
         identities: dict[bytes, bytes] = {}
         for row in rows:
             try:
-                identity = runtime.directory.admit(row.identity)
+                identity = self._trust.directory.admit(row.identity)
             except FrameRejected as error:
-                runtime.refusals.reject(error.reason, "a contact")
+                self._refusals.reject(error.reason, "a contact")
                 continue
-            if not runtime.is_ours(identity):
-                runtime.add_grants(identity, row.grants)
+            if not self._me.is_ours(identity):
+                self._trust.add_grants(identity, row.grants)
                 identities[identity.tag] = row.identity
                 routes = introduced.setdefault(identity.tag, set())
                 routes.update(map(RouteUse.parse, row.uses), (RouteUse("", address) for address in row.owns))
@@ -145,7 +150,7 @@ class Introductions:
     def _to_save(self, tag: bytes, identity: bytes, routes: set[RouteUse]) -> Contact:
         return Contact(
             identity,
-            grants=[grant.raw for grant in self._runtime.book.grants_of(tag)],
+            grants=[grant.raw for grant in self._trust.book.grants_of(tag)],
             owns=sorted(use.address for use in routes if not use.form),
             uses=sorted(str(use) for use in routes if use.form),
         )

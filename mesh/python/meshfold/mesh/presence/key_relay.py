@@ -16,7 +16,9 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError, NoQuorum
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import POLICY_LATE_MS, PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.contacts import Contacts
 from meshfold.mesh.protocol.credentials import KEYS_OF, RELAY_KEYS, KeyDelivery, KeysOf, RelayKeys
 from meshfold.mesh.protocol.subjects import GROUP
@@ -42,14 +44,18 @@ class KeyRelay:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        refusals: Refusals,
         requester: Requester,
         responder: Responder,
         voter_client: VoterClient,
         policy_sync: PolicySync,
         contacts: Contacts,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._refusals = refusals
         self._requester = requester
         self._voter_client = voter_client
         self._policy_sync = policy_sync
@@ -64,13 +70,12 @@ class KeyRelay:
         )
 
     def _policy_is_late(self) -> bool:
-        age_ms = self._runtime.policy.age_ms(self._runtime.clock.mono_ms())
+        age_ms = self._trust.policy.age_ms(self._me.clock.mono_ms())
         return age_ms is None or age_ms > POLICY_LATE_MS
 
     async def _ask_contacts(self, scope: Scope) -> None:
-        runtime = self._runtime
-        voters = [voter.tag for voter in runtime.voters if not runtime.is_ours(voter)]
-        heard = list(filter(runtime.directory.alive, voters))
+        voters = [voter.tag for voter in self._trust.voters if not self._me.is_ours(voter)]
+        heard = list(filter(self._trust.directory.alive, voters))
         if heard != voters or self._policy_is_late():
             tags = [*self._contacts.tags(), *heard]
             asked = random.sample(tags, min(len(tags), ASKED_MAX))
@@ -81,29 +86,28 @@ class KeyRelay:
             await asyncio.sleep(PAUSE_S)
 
     async def _ask(self, tag: bytes) -> None:
-        runtime = self._runtime
-        if (contact := runtime.directory.lookup(tag)) is None:
+        if (contact := self._trust.directory.lookup(tag)) is None:
             return
         with contextlib.suppress(MeshfoldError):
             self._take(
-                await self._requester.ask(contact, RELAY_KEYS, RelayKeys(runtime.wrap_record)), contact
+                await self._requester.ask(contact, RELAY_KEYS, RelayKeys(self._me.wrap_record)), contact
             )
 
     def _take(self, relayed: KeyDelivery, contact: Identity) -> None:
         try:
-            self._runtime.known_voters.take(VoterState.decode(relayed.voter_state))
+            self._trust.known_voters.take(VoterState.decode(relayed.voter_state))
             self._policy_sync.take(relayed.policy, confirms=False)
             self._policy_sync.install(relayed.packet)
         except (FrameRejected, ValueError) as error:
             reason = error.reason if isinstance(error, FrameRejected) else "format"
-            self._runtime.refusals.reject(reason, f"keys from {contact.name}")
+            self._refusals.reject(reason, f"keys from {contact.name}")
 
     async def answer(self, sender: Identity, request: RelayKeys) -> KeyDelivery:
         """Answer `relay_keys` with what the voters have for the sender. Raises as `VoterClient.ask_once`.
 
         :raises FrameRejected: with reason `limit` if the sender asks too often
         """
-        self._relayed.spend(sender.tag, 1, self._runtime.clock.mono_ns())
+        self._relayed.spend(sender.tag, 1, self._me.clock.mono_ns())
         if self._policy_is_late():
-            raise NoQuorum(f"{self._runtime.name} does not hear the voters either", group=GROUP)
+            raise NoQuorum(f"{self._me.name} does not hear the voters either", group=GROUP)
         return await self._voter_client.ask_once(KEYS_OF, KeysOf(sender.raw, request.wrap))

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError, TransportTimeout
-from meshfold.mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX
+from meshfold.mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX, Directory
+from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
-from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
 from meshfold.security import Identity
 
@@ -39,9 +39,14 @@ class MemberSubscriber:
     """
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, ask: Callable[[ListPosition, float], Awaitable[MemberChanges]]
+        self,
+        known_voters: KnownVoters,
+        directory: Directory,
+        scope: Scope,
+        ask: Callable[[ListPosition, float], Awaitable[MemberChanges]],
     ) -> None:
-        self._runtime = runtime
+        self._known_voters = known_voters
+        self._directory = directory
         self._ask = ask
         self._list = MemberList()
         #: the voter with which the copy has caught up
@@ -54,12 +59,12 @@ class MemberSubscriber:
 
     def subscribe(self) -> None:
         """Have changes sent for the next `SUBSCRIBED_S`. Meanwhile `everyone` sends no query, and may be a second behind."""
-        self._until_s = self._runtime.loop.time() + SUBSCRIBED_S
+        self._until_s = self._scope.loop.time() + SUBSCRIBED_S
         if self._following is None or self._following.done():
             self._following = self._scope.spawn("following the member list", self._follow())
 
     async def _follow(self) -> None:
-        while self._runtime.loop.time() < self._until_s:
+        while self._scope.loop.time() < self._until_s:
             await asyncio.sleep(HEARTBEAT_S)
             if self._voter:
                 self._awaited = self._list.id
@@ -77,7 +82,7 @@ class MemberSubscriber:
     def _take(self, answer: MemberChanges) -> bool:
         """Apply an answer. Return whether the copy has caught up."""
         record = answer.changes
-        voters = self._runtime.voters_by_tag
+        voters = self._known_voters.by_tag
         # The voter may have been removed while it answered.
         complete = record[:8] in voters and self._list.apply(Changes.verified(record, voters))
         self._voter = record[:8] if complete else b""
@@ -90,7 +95,7 @@ class MemberSubscriber:
         :raises GrantDenied: if this node holds no grant
         :raises FrameRejected: if the list or an identity is not authentic
         """
-        if self._awaited == self._list.id and self._runtime.directory.alive(self._voter):
+        if self._awaited == self._list.id and self._directory.alive(self._voter):
             return self._copied()
         for _ in range(PAGES_MAX):
             if self._take(await self._ask(self._position(), ALIVE.timeout_s)):
@@ -99,6 +104,6 @@ class MemberSubscriber:
 
     def _copied(self) -> Everyone:
         entries = self._list.entries.values()
-        admit = self._runtime.directory.admit
+        admit = self._directory.admit
         living = [admit(entry.identity) for entry in entries if entry.state == "alive"]
         return Everyone(living, sorted(entry.name for entry in entries if entry.state == "silent"))

@@ -13,7 +13,8 @@ import msgspec
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.contacts import Contact
 from meshfold.security import Identity
 
@@ -35,9 +36,10 @@ def _read(path: Path) -> dict[str, Contact]:
 class SavedContacts:
     """The saved contacts of one node."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self._files = runtime.store.restart_state
+    def __init__(self, me: ThisNode, trust: MeshTrust) -> None:
+        self._me = me
+        self._trust = trust
+        self._files = me.store.restart_state
         self.rows = _read(self._files.folder / FILE)
 
     def add(self, rows: dict[str, Contact]) -> None:
@@ -50,11 +52,10 @@ class SavedContacts:
 
     def nearby(self) -> list[Identity]:
         """The nodes of this state folder and their contacts, which can be asked while no voter says who is alive."""
-        runtime = self._runtime
         found = list[Identity]()
-        for folder in (runtime.context.state_dir, *runtime.context.state_dir.glob("nodes/*")):
+        for folder in (self._me.context.state_dir, *self._me.context.state_dir.glob("nodes/*")):
             own = [path.read_bytes() for path in folder.glob("identity")]
             for raw in (*own, *(row.identity for row in _read(folder / FILE).values())):
                 with contextlib.suppress(FrameRejected):
-                    found.append(runtime.directory.admit(raw))
-        return [one for one in found if not one.name.startswith(OPERATOR) and not runtime.is_retired(one)]
+                    found.append(self._trust.directory.admit(raw))
+        return [one for one in found if not one.name.startswith(OPERATOR) and not self._trust.is_retired(one)]

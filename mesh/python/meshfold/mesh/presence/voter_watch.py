@@ -5,13 +5,17 @@ While the node runs on its grace period, that is one of its problems, so `meshfo
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Final
 
 from meshfold.core.concurrency.scope import Scope
+from meshfold.core.model.problems import Problems
 from meshfold.mesh.base.durations import duration_text
 from meshfold.mesh.member.policy_sync import POLICY_LATE_MS
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.transport import NatsTransport
 from meshfold.security import Identity
 
 __all__ = ("VoterWatch",)
@@ -26,8 +30,11 @@ _log = logging.getLogger("meshfold.mesh")
 class VoterWatch:
     """Watches the heartbeats of the voters."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(self, me: ThisNode, trust: MeshTrust, transport: NatsTransport, problems: Problems) -> None:
+        self._me = me
+        self._trust = trust
+        self._transport = transport
+        self._problems = problems
         #: when the server was last found disconnected; the voters need some time after that to be heard again
         self._disconnected_s = -AWAY_S
         #: since when they are away; None if they are heard
@@ -38,16 +45,15 @@ class VoterWatch:
         scope.every("watching the voters", CHECK_S, self._watch)
 
     def _watch(self) -> None:
-        self._check(self._runtime.loop.time())
+        self._check(asyncio.get_running_loop().time())
         self._report_grace()
 
     def _report_grace(self) -> None:
-        runtime = self._runtime
-        age_ms = runtime.policy.age_ms(runtime.clock.mono_ms())
-        if age_ms is None or not runtime.grants or (age_ms < POLICY_LATE_MS and self._away_s is None):
-            runtime.problems.clear("grace")
+        age_ms = self._trust.policy.age_ms(self._me.clock.mono_ms())
+        if age_ms is None or not self._me.grants or (age_ms < POLICY_LATE_MS and self._away_s is None):
+            self._problems.clear("grace")
             return
-        left_ms = runtime.policy.record.grace_ms - age_ms
+        left_ms = self._trust.policy.record.grace_ms - age_ms
         effect = (
             f"its grace period ends in {duration_text(left_ms)}; until then a revoked reader may still read its routes"
             if left_ms > 0
@@ -58,33 +64,33 @@ class VoterWatch:
             if age_ms >= POLICY_LATE_MS
             else "it hears no majority of the voters"
         )
-        runtime.problems.report("grace", f"{cause}: {effect}")
+        self._problems.report("grace", f"{cause}: {effect}")
 
     def _check(self, now_s: float) -> None:
-        runtime = self._runtime
-        if not runtime.transport.connected:
+        trust = self._trust
+        if not self._transport.connected:
             # No voter can be heard. The transport logs that itself.
             self._disconnected_s = now_s
             return
-        away = [voter.name for voter in runtime.voters if self._is_away(voter)]
-        majority = 2 * len(away) < len(runtime.voters)
+        away = [voter.name for voter in trust.voters if self._is_away(voter)]
+        majority = 2 * len(away) < len(trust.voters)
         if self._away_s is not None and majority:
-            _log.warning("%s hears the voters again after %.0f s", runtime.name, now_s - self._away_s)
+            _log.warning("%s hears the voters again after %.0f s", self._me.name, now_s - self._away_s)
             self._away_s = None
         elif self._away_s is None and not majority and now_s - self._disconnected_s >= AWAY_S:
             _log.warning(
                 "%s does not hear %s, so nothing is granted or revoked; its routes stop after the grace period of %s",
-                runtime.name,
+                self._me.name,
                 f"the voter{'s' * (len(away) > 1)} {', '.join(away)}",
-                duration_text(runtime.policy.record.grace_ms),
+                duration_text(trust.policy.record.grace_ms),
             )
             self._away_s = now_s
 
     def _is_away(self, voter: Identity) -> bool:
         """Whether another voter was heard once, and is not heard now."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         return (
-            not self._runtime.is_ours(voter)
+            not self._me.is_ours(voter)
             and directory.last(voter.tag) is not None
             and directory.gone(voter.tag, AWAY_S)
         )

@@ -16,7 +16,8 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.discovery import CLOCK, ClockReading
 from meshfold.mesh.protocol.problem import Kind, Problem
@@ -47,14 +48,14 @@ class _Differing(NamedTuple):
 class ClockCheck:
     """Compares the clock of one node with others."""
 
-    def __init__(self, runtime: Runtime, requester: Requester, responder: Responder) -> None:
-        identity = runtime.identity
-        self._known_voters = runtime.known_voters
+    def __init__(self, me: ThisNode, trust: MeshTrust, requester: Requester, responder: Responder) -> None:
+        identity = me.identity
+        self._known_voters = trust.known_voters
         self._name = identity.name
         self._tag = identity.tag
         self._requester = requester
-        self._clock = runtime.clock
-        self._directory = runtime.directory
+        self._clock = me.clock
+        self._directory = trust.directory
         self._warned = False
         #: how far our clock was ahead of each other one in the last comparison, ms
         self.offsets: dict[str, int] = {}

@@ -26,11 +26,15 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.introduced import Introduced, introduce
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
 from meshfold.mesh.protocol.writes import WriteOutcome
 from meshfold.mesh.rpc.requester import answer_subject
-from meshfold.mesh.rpc.sealed_messages import Introduced, introduce, open_message, seal_message
 from meshfold.security import Identity, OpenedControl
 from meshfold.security.channel import REQUEST, KeyShare, Party
 from meshfold.security.frame import ADDRESS_TAG, SENDER_TAG
@@ -52,7 +56,11 @@ class RequestListener(Generic[Request]):
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
         scope: Scope,
         kind: FrameKind,
         record: type[Request],
@@ -67,7 +75,11 @@ class RequestListener(Generic[Request]):
         :param jobs_max: requests that are worked on at once; further ones are refused, counted as `limit`
         :param jobs_each_max: the same for one sender, so that none can keep the others out
         """
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._refusals = refusals
         self._kind = kind
         self._record = record
         self._work = work
@@ -92,56 +104,56 @@ class RequestListener(Generic[Request]):
             else:
                 self._take_from_box(message)
         except FrameRejected as error:
-            runtime = self._runtime
-            runtime.refusals.reject(error.reason, message.subject)
-            if error.reason == "unwrap" and runtime.wrap_record:
+            me = self._me
+            self._refusals.reject(error.reason, message.subject)
+            if error.reason == "unwrap" and me.wrap_record:
                 # The sender has used our replaced wrapping key, so it gets the record of the newer one.
-                self._send(message.reply, introduce(runtime.identity, runtime.wrap_record))
+                self._send(message.reply, introduce(me.identity, me.wrap_record))
 
     def take_if_ours(self, message: Message) -> None:
         """As `take`, on a subject that other nodes subscribe to as well: messages to them are ignored."""
         try:
-            ours = _header(message.data)[ADDRESS_TAG] == self._runtime.identity.tag
+            ours = _header(message.data)[ADDRESS_TAG] == self._me.identity.tag
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, message.subject)
+            self._refusals.reject(error.reason, message.subject)
             return
         if ours:
             self.take(message)
 
     def _take_from_channel(self, claimed: bytes, message: Message) -> None:
-        runtime = self._runtime
+        sealing = self._sealing
         data = message.data
-        now_ms = self._runtime.clock.mono_ms()
-        channel = runtime.channels.of(data)
+        now_ms = self._me.clock.mono_ms()
+        channel = sealing.channels.of(data)
         if channel is None:
             if not message.reply:
                 raise FrameRejected("tag", "a request on an unknown channel")
-            self._send(message.reply, runtime.channels.reset(runtime.keys, data, now_ms))
+            self._send(message.reply, sealing.channels.reset(self._me.keys, data, now_ms))
             return
-        sender = runtime.directory.lookup(channel.peer)
+        sender = self._trust.directory.lookup(channel.peer)
         if sender is None or claimed != channel.peer:
             raise FrameRejected("member", "a request on the channel of another node")
-        runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
+        sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
         request = self._decode(sender, channel.open_request(self._kind, data, message.subject, now_ms))
         self._begin(sender, request, message.reply, lambda answer: channel.seal_answer(encode(answer), data))
 
     def _take_from_box(self, message: Message) -> None:
-        runtime = self._runtime
+        sealing = self._sealing
         share = b""
-        opened = open_message(runtime, message.data, message.subject)
+        opened = sealing.open_message(message.data, message.subject)
         if opened.header.kind != self._kind:
             raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
         request = self._decode(opened.sender, opened.body)
 
         def seal(answer: Answer) -> bytes:
             body = encode(structs.replace(answer, share=share))
-            return seal_message(runtime, FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
+            return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
 
-        if opened.stale and not runtime.nonce.proves(request.nonce, runtime.clock.mono_ms()):
+        if opened.stale and not sealing.nonce.proves(request.nonce, self._me.clock.mono_ms()):
             # After an unclean stop every sender is asked for this proof. Nothing is wrong with its request.
             if opened.stale != RESTARTED:
-                runtime.refusals.reject(opened.stale, message.subject)
-            self._reply(Answer(nonce=runtime.nonce.current(runtime.clock.mono_ms())), message.reply, seal)
+                self._refusals.reject(opened.stale, message.subject)
+            self._reply(Answer(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal)
             return
         if request.share:
             share = self._accept_channel(opened, request.share)
@@ -151,17 +163,17 @@ class RequestListener(Generic[Request]):
         request = decode(body, self._record)
         if request.wrap:
             # This node may not know the sender's newest wrapping key, without which the sender cannot open the answer.
-            self._runtime.directory.take_wrap(sender.tag, request.wrap)
+            self._trust.directory.take_wrap(sender.tag, request.wrap)
         return request
 
     def _accept_channel(self, opened: OpenedControl, theirs: bytes) -> bytes:
         """Set up the channel that a box asks for, and return our key for it."""
-        runtime = self._runtime
-        share = KeyShare(self._runtime.clock.mono_ms())
+        me = self._me
+        share = KeyShare(self._me.clock.mono_ms())
         asker = Party(opened.sender.node_pub, opened.header.incarnation, theirs)
-        answerer = Party(runtime.identity.node_pub, runtime.graph.incarnation, share.public)
-        runtime.channels.add_incoming(
-            share.agree(runtime.context.cluster, opened.header.suite, asker, answerer)
+        answerer = Party(me.identity.node_pub, me.graph.incarnation, share.public)
+        self._sealing.channels.add_incoming(
+            share.agree(me.context.cluster, opened.header.suite, asker, answerer)
         )
         return share.public
 
@@ -180,13 +192,13 @@ class RequestListener(Generic[Request]):
 
         :raises FrameRejected: with reason `address` if not
         """
-        if reply and not reply.startswith(f"{self._runtime.subjects.inbox(sender)}."):
+        if reply and not reply.startswith(f"{self._connection.subjects.inbox(sender)}."):
             raise FrameRejected("address", "the reply subject is outside the sender's inbox")
 
     def _begin(self, sender: Identity, request: Request, reply: str, seal: _Seal) -> None:
         """Have a request worked on. Only one that has to wait gets a task."""
         if request.grants:
-            self._runtime.add_grants(sender, request.grants)
+            self._trust.add_grants(sender, request.grants)
         try:
             self._check_member(sender)
             outcome = self._work(sender, request)
@@ -215,7 +227,7 @@ class RequestListener(Generic[Request]):
         return outcome if isinstance(outcome, Answer) else Answer(embed(outcome))
 
     def _refusal(self, sender: Identity, error: Exception) -> Answer:
-        refusals = self._runtime.refusals
+        refusals = self._refusals
         if isinstance(error, GrantDenied):
             refusals.denied_by_us(error)
         if isinstance(error, MeshfoldError):
@@ -230,7 +242,7 @@ class RequestListener(Generic[Request]):
 
         :raises GrantRevoked: if it was
         """
-        if self._runtime.is_retired(sender):
+        if self._trust.is_retired(sender):
             raise GrantRevoked(
                 f"{sender.name} was retired, so no node answers it",
                 fix="join again with a token",
@@ -248,9 +260,9 @@ class RequestListener(Generic[Request]):
     def _send(self, reply: str, data: bytes) -> None:
         try:
             if reply:
-                self._runtime.transport.send(reply, data)
+                self._connection.transport.send(reply, data)
         except WiringError:
-            self._runtime.refusals.reject("address", "a reply subject")
+            self._refusals.reject("address", "a reply subject")
         except TransportClosed:
             _log.debug("an answer was not sent, because the node is closing")
 

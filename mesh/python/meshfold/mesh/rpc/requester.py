@@ -12,6 +12,7 @@ A recipient that replaced its wrapping key cannot open a message to the old one.
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -20,11 +21,14 @@ from msgspec import Raw, structs
 
 from meshfold.core.errors import FrameRejected, TransportTimeout
 from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.introduced import Introduced
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.records import Answer, Query, Write, decode, embed, encode
 from meshfold.mesh.rpc.answer_checks import check_answer
-from meshfold.mesh.rpc.sealed_messages import Introduced, open_message, seal_message
 from meshfold.security import Header, Identity
 from meshfold.security.channel import Channel, KeyShare, Party
 from meshfold.security.channel_table import RESET, open_reset
@@ -44,8 +48,13 @@ _KINDS: Final = {Query: FrameKind.QUERY, Write: FrameKind.WRITE}
 class Requester:
     """Sends the requests of one node."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, me: ThisNode, trust: MeshTrust, sealing: Sealing, connection: BrokerConnection
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
         #: the last nonce of each node that needed one, by tag
         self._nonces: OrderedDict[bytes, bytes] = OrderedDict()
         #: when the unanswered requests for channels were sent, by tag
@@ -69,15 +78,14 @@ class Requester:
         :param timeout_s: default: that of the call
         :param as_voter: use the subject on which the node answers only while it is a voter, and which every login allows
         """
-        runtime = self._runtime
-        query = Query(call.name, embed(request), [grant.raw for grant in runtime.grants.values()])
-        subjects = runtime.subjects
+        query = Query(call.name, embed(request), [grant.raw for grant in self._me.grants.values()])
+        subjects = self._connection.subjects
         tag = recipient.tag
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
         document = await self.send(
             recipient, query, subject, call.timeout_s if timeout_s is None else timeout_s
         )
-        return check_answer(call.decode_answer(document, recipient.name), recipient, runtime.book)
+        return check_answer(call.decode_answer(document, recipient.name), recipient, self._trust.book)
 
     async def send(self, recipient: Identity, record: Query | Write, subject: str, timeout_s: float) -> Raw:
         """Send a request to a node and return the document of its answer.
@@ -86,16 +94,17 @@ class Requester:
         :raises MeshfoldError: the error that it answered with, as the same class, with its fields and its fix
         :raises FrameRejected: if the answer is not authentic, or invalid
         """
-        runtime = self._runtime
         answer = None
-        now_ms = runtime.clock.mono_ms()
-        channel = runtime.channels.to(recipient.tag, now_ms)
-        incarnation = runtime.directory.incarnation(recipient.tag)
+        now_ms = self._me.clock.mono_ms()
+        channel = self._sealing.channels.to(recipient.tag, now_ms)
+        incarnation = self._trust.directory.incarnation(recipient.tag)
         try:
             if channel is not None and incarnation in (channel.incarnation, None):
                 answer = await self._on_channel(channel, recipient, record, subject, timeout_s, now_ms)
             if answer is None:
-                end = runtime.loop.time() + timeout_s - (runtime.clock.mono_ms() - now_ms) / 1000
+                end = (
+                    asyncio.get_running_loop().time() + timeout_s - (self._me.clock.mono_ms() - now_ms) / 1000
+                )
                 answer = await self._offering(recipient, record, subject, end)
         except TransportTimeout as error:
             if "timeout_s" not in error.fields:
@@ -104,7 +113,7 @@ class Requester:
         if answer.error is not None:
             raise answer.error.to_error()
         if answer.grants:
-            runtime.add_grants(recipient, answer.grants)
+            self._trust.add_grants(recipient, answer.grants)
         return answer.document
 
     async def _on_channel(
@@ -117,26 +126,26 @@ class Requester:
         sent_ms: int,
     ) -> Answer | None:
         """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
-        runtime = self._runtime
+        sealing = self._sealing
         grants = record.grants
         shown = isinstance(record, Write) and self._shown.get(channel) == grants
-        body = encode(structs.replace(record, grants=[] if shown else grants, wrap=runtime.wrap_record))
+        body = encode(structs.replace(record, grants=[] if shown else grants, wrap=self._me.wrap_record))
         request = channel.seal_request(_KINDS[type(record)], body, subject, sent_ms)
         try:
-            data = (await runtime.transport.request(subject, request, timeout_s=timeout_s)).data
+            data = (await self._connection.transport.request(subject, request, timeout_s=timeout_s)).data
         except TransportTimeout:
-            runtime.channels.drop_outgoing(channel)
+            sealing.channels.drop_outgoing(channel)
             raise
         if data.startswith(RESET):
             unused_ms = open_reset(data, request, recipient.node_pub)
-            runtime.channels.drop_outgoing(channel)
-            if unused_ms > runtime.clock.mono_ms() - sent_ms:
+            sealing.channels.drop_outgoing(channel)
+            if unused_ms > self._me.clock.mono_ms() - sent_ms:
                 return None
             raise TransportTimeout(
                 f"{recipient.name} restarted while a request was under way; it may have been executed before",
                 subject=subject,
             )
-        runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
+        sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
         answer = decode(channel.open_answer(data, request), Answer)
         if answer.error is not None:
             self._shown.pop(channel, None)
@@ -146,7 +155,7 @@ class Requester:
 
     async def _offering(self, recipient: Identity, record: Query | Write, subject: str, end: float) -> Answer:
         """Send a request in a box. It asks for a channel, unless another one has just done so."""
-        now_ms = self._runtime.clock.mono_ms()
+        now_ms = self._me.clock.mono_ms()
         offered_ms = self._offered_ms.get(recipient.tag)
         if offered_ms is not None and now_ms - offered_ms < OFFER_MS:
             return await self._in_box(recipient, record, subject, end, None)
@@ -159,14 +168,13 @@ class Requester:
     async def _in_box(
         self, recipient: Identity, record: Query | Write, subject: str, end: float, share: KeyShare | None
     ) -> Answer:
-        runtime = self._runtime
         public = b"" if share is None else share.public
         for _ in range(ATTEMPTS_MAX):
             nonce = self._nonces.get(recipient.tag, b"")
-            body = encode(structs.replace(record, nonce=nonce, wrap=runtime.wrap_record, share=public))
-            request = seal_message(runtime, _KINDS[type(record)], recipient, body, subject)
-            message = await runtime.transport.request(
-                subject, request, timeout_s=max(0.0, end - runtime.loop.time())
+            body = encode(structs.replace(record, nonce=nonce, wrap=self._me.wrap_record, share=public))
+            request = self._sealing.seal_message(_KINDS[type(record)], recipient, body, subject)
+            message = await self._connection.transport.request(
+                subject, request, timeout_s=max(0.0, end - asyncio.get_running_loop().time())
             )
             reply = Introduced.parse(message.data)
             # In both cases below the recipient has done nothing yet.
@@ -182,7 +190,7 @@ class Requester:
         raise FrameRejected("replay", f"{recipient.name} takes no question of ours for a fresh one")
 
     def _take_wrap(self, reply: Introduced, recipient: Identity) -> None:
-        directory = self._runtime.directory
+        directory = self._trust.directory
         tag = directory.admit(reply.identity).tag
         if tag != recipient.tag:
             raise FrameRejected("role", "another node answered")
@@ -193,16 +201,18 @@ class Requester:
 
     def _open_answer(self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None) -> Answer:
         subject = answer_subject(Header.parse(Introduced.parse(request).sealed))
-        opened = open_message(self._runtime, data, subject)
+        opened = self._sealing.open_message(data, subject)
         if opened.sender.tag != expected.tag:
             raise FrameRejected("role", "another node answered")
         answer = decode(opened.body, Answer)
         if share is not None and answer.share and not answer.nonce:
-            runtime = self._runtime
+            me = self._me
             header = opened.header
-            asker = Party(runtime.identity.node_pub, runtime.graph.incarnation, share.public)
+            asker = Party(me.identity.node_pub, me.graph.incarnation, share.public)
             answerer = Party(opened.sender.node_pub, header.incarnation, answer.share)
-            runtime.channels.add_outgoing(share.agree(runtime.context.cluster, header.suite, asker, answerer))
+            self._sealing.channels.add_outgoing(
+                share.agree(me.context.cluster, header.suite, asker, answerer)
+            )
         return answer
 
 

@@ -9,7 +9,11 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Subscribed
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.records import Answer, Query, embed
 from meshfold.mesh.rpc.request_listener import RequestListener
@@ -41,11 +45,25 @@ class _Served(NamedTuple):
 class Responder:
     """Dispatches queries to their handlers."""
 
-    def __init__(self, runtime: Runtime, scope: Scope) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._connection = connection
+        self._refusals = refusals
         self._served: dict[str, _Served] = {}
         self._listener = RequestListener(
-            runtime,
+            me,
+            trust,
+            sealing,
+            connection,
+            refusals,
             scope,
             FrameKind.QUERY,
             Query,
@@ -66,9 +84,7 @@ class Responder:
         :raises ConfigError: if this node does not serve the call
         """
         served = self._find(call.name)
-        answer: AnswerT = await served.handler(
-            self._runtime.identity, served.call.decode_request(embed(request))
-        )
+        answer: AnswerT = await served.handler(self._me.identity, served.call.decode_request(embed(request)))
         return answer
 
     def _find(self, name: str) -> _Served:
@@ -80,23 +96,23 @@ class Responder:
 
     async def start(self) -> None:
         """Subscribe. The broker has confirmed the subscription on return."""
-        subject = self._runtime.subjects.node("q", self._runtime.identity.tag)
-        await self._runtime.transport.subscribe(subject, self._listener.take)
+        subject = self._connection.subjects.node("q", self._me.identity.tag)
+        await self._connection.transport.subscribe(subject, self._listener.take)
 
     async def listen_as_voter(self) -> Subscribed:
         """Also answer the queries for this node as a voter, until the subscription is closed."""
-        subject = self._runtime.subjects.voter_queries(self._runtime.identity.tag)
-        return await self._runtime.transport.subscribe(subject, self._listener.take)
+        subject = self._connection.subjects.voter_queries(self._me.identity.tag)
+        return await self._connection.transport.subscribe(subject, self._listener.take)
 
     def _decode(self, call: Call[RequestT, Any], query: Query, sender: Identity) -> RequestT:
         try:
             return call.decode_request(query.args)
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, f"a question of {sender.name}")
+            self._refusals.reject(error.reason, f"a question of {sender.name}")
             raise
 
     async def _work(self, sender: Identity, query: Query) -> Answer:
-        refusals = self._runtime.refusals
+        refusals = self._refusals
         try:
             served = self._find(query.command)
             answer = await served.handler(sender, self._decode(served.call, query, sender))
@@ -106,5 +122,5 @@ class Responder:
             raise
         refusals.on_query(sender, query.command, None)
         if served.call.about_routes:
-            return Answer(embed(answer), grants=[grant.raw for grant in self._runtime.grants.values()])
+            return Answer(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
         return Answer(embed(answer))

@@ -12,7 +12,9 @@ from meshfold.core.errors import (
     NotLeader,
     TransportTimeout,
 )
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.credentials import CHALLENGE
@@ -38,9 +40,17 @@ class VoterClient:
     """Sends queries to the voters of the mesh. If this node is one of them, its own handlers answer without the broker."""
 
     def __init__(
-        self, runtime: Runtime, requester: Requester, responder: Responder, voter_list: VoterListSync
+        self,
+        me: ThisNode,
+        known_voters: KnownVoters,
+        directory: Directory,
+        requester: Requester,
+        responder: Responder,
+        voter_list: VoterListSync,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._known_voters = known_voters
+        self._directory = directory
         #: whether this node's own handlers for voters are there
         self.answers_itself = False
         self._voter_list = voter_list
@@ -51,7 +61,7 @@ class VoterClient:
 
     @property
     def _voters(self) -> tuple[Identity, ...]:
-        return self._runtime.voters
+        return self._known_voters.voters
 
     def _order(self) -> list[Identity]:
         """All voters, beginning with the one to ask next."""
@@ -62,7 +72,7 @@ class VoterClient:
         """The voter to ask: the current one, or the first after it that is not silent."""
         count = len(self._voters)
         for index in range(self._current, self._current + count):
-            if not self._runtime.directory.silent(self._voters[index % count].tag):
+            if not self._directory.silent(self._voters[index % count].tag):
                 self._current = index
                 break
         return self._voters[self._current % count]
@@ -79,7 +89,7 @@ class VoterClient:
         timeout_s: float,
         prove: Prove[RequestT] | None,
     ) -> AnswerT:
-        if self.answers_itself and self._runtime.is_ours(voter):
+        if self.answers_itself and self._me.is_ours(voter):
             return await self._responder.answer_self(call, request)
         # A login that allows the voter list also allows the subjects of the voters.
         as_voter = self._voter_list.subscribed
@@ -152,7 +162,7 @@ class VoterClient:
         return await self._find_leader_and_ask(call, request, timeout_s, prove)
 
     def _has_always_one_voter(self) -> bool:
-        known = self._runtime.known_voters
+        known = self._known_voters
         return len(known.replicas) == 1 and known.number == 0
 
     async def _poll(

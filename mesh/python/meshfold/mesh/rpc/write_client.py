@@ -16,7 +16,9 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout, WiringError
 from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.records import TIME_NS_MAX, TIME_NS_MIN, VALUE_BYTES_MAX, Write
 from meshfold.mesh.protocol.writes import WriteOutcome, WriteState
 from meshfold.mesh.rpc.requester import Requester
@@ -73,13 +75,17 @@ class WriteClient:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
         scope: Scope,
         requester: Requester,
         write_servers: Mapping[str, WriteServer],
         seek_owner: Callable[[Address], None],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._connection = connection
         self._requester = requester
         self._write_servers = write_servers
         self._seek_owner = seek_owner
@@ -110,7 +116,7 @@ class WriteClient:
             schema=r.schema.id,
             value=data,
             wait_s=timeout_s * OWNER_SHARE,
-            grants=[grant.raw for grant in self._runtime.grants.values()],
+            grants=[grant.raw for grant in self._me.grants.values()],
             key=key,
             time=time,
             correlation=correlation,
@@ -120,20 +126,20 @@ class WriteClient:
             token="" if token is None else str(token),
             proof=b"" if token is None else token.proof,
         )
-        runtime = self._runtime
+        me = self._me
         server = self._write_servers.get(r.address)
-        if server is not None and not server.closed and node in (None, runtime.identity.name):
-            outcome = server.take(runtime.identity, write)
-            return _read(r, outcome if isinstance(outcome, WriteOutcome) else await outcome, runtime.identity)
-        runtime.require(Action.WRITE_REQUEST, r)
+        if server is not None and not server.closed and node in (None, me.identity.name):
+            outcome = server.take(me.identity, write)
+            return _read(r, outcome if isinstance(outcome, WriteOutcome) else await outcome, me.identity)
+        self._trust.require(Action.WRITE_REQUEST, r)
         self._seek_owner(r.addr)
         owners = self._owners(r, node)
-        if not owners or (r.address, node) in self._waiting or not runtime.login_current.is_set():
-            end = runtime.loop.time() + timeout_s
+        if not owners or (r.address, node) in self._waiting or not self._connection.login_current.is_set():
+            end = self._scope.loop.time() + timeout_s
             owners = await self._wait_for_owners(r, node, end)
             # Finding the owner used some of the time, and new grants may have arrived meanwhile.
-            timeout_s = max(0.0, end - runtime.loop.time())
-            grants = [grant.raw for grant in runtime.grants.values()]
+            timeout_s = max(0.0, end - self._scope.loop.time())
+            grants = [grant.raw for grant in me.grants.values()]
             write = structs.replace(write, wait_s=timeout_s * OWNER_SHARE, grants=grants)
         if len(owners) > 1:
             raise ConfigError(
@@ -141,7 +147,7 @@ class WriteClient:
                 fix="say which: node=",
                 item=r.text,
             )
-        subject = runtime.subjects.route("w", r.addr)
+        subject = self._connection.subjects.route("w", r.addr)
         document = await self._requester.send(owners[0], write, subject, timeout_s)
         return _read(r, _decode(document, owners[0]), owners[0])
 
@@ -149,7 +155,7 @@ class WriteClient:
         """Return the owners, after all earlier requests for the route have got them."""
         if (r.address, node) not in self._waiting:
             self._scope.spawn(f"looking for the owner of {r.text}", self._search(r, node))
-        found: asyncio.Future[list[Identity]] = self._runtime.loop.create_future()
+        found: asyncio.Future[list[Identity]] = self._scope.loop.create_future()
         self._waiting.setdefault((r.address, node), []).append(found)
         try:
             async with asyncio.timeout_at(end):
@@ -160,7 +166,7 @@ class WriteClient:
     async def _search(self, r: Route[Any], node: str | None) -> None:
         """Look for the owners while requests wait for them."""
         waiting = self._waiting[r.address, node]
-        await self._runtime.wait_for_login()
+        await self._connection.wait_for_login()
         while waiting:
             owners = self._owners(r, node)
             for found in waiting:
@@ -173,8 +179,8 @@ class WriteClient:
 
     def _owners(self, r: Route[Any], node: str | None = None) -> list[Identity]:
         """The living nodes that share the route and may own it; with `node` only the one of that name."""
-        directory = self._runtime.directory
-        book = self._runtime.book
+        directory = self._trust.directory
+        book = self._trust.book
         return [
             owner
             for tag in directory.owners(r.address)

@@ -31,7 +31,11 @@ from meshfold.core.errors import (
 )
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.records import Write
 from meshfold.mesh.protocol.writes import WriteOutcome
 from meshfold.mesh.rpc.device_replies import DeviceReplies
@@ -64,9 +68,23 @@ class _Leader(NamedTuple):
 class WriteServer:
     """Accepts the write requests of one route. Created by sharing a route with the variant `request`."""
 
-    def __init__(self, runtime: Runtime, scope: Scope, route: Route[Any], fence: Fence | None) -> None:
-        self._runtime = runtime
-        self._graph = runtime.graph
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+        route: Route[Any],
+        fence: Fence | None,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._refusals = refusals
+        self._graph = me.graph
         self._route = route
         self._fence = fence
         #: the last leader that was verified; its next request needs no signature check
@@ -75,7 +93,7 @@ class WriteServer:
         self._refused: Counter[str] = Counter()
         self._publishing = asyncio.Lock()
         self._quick = 0
-        self._device = DeviceReplies(runtime.graph, route, scope)
+        self._device = DeviceReplies(me.graph, route, scope)
         self.closed = False
 
     @property
@@ -88,9 +106,13 @@ class WriteServer:
 
         :raises GrantDenied: if the broker's permissions do not allow it
         """
-        subject = self._runtime.subjects.route_any_site("w", self._route.addr)
+        subject = self._connection.subjects.route_any_site("w", self._route.addr)
         listener = RequestListener(
-            self._runtime,
+            self._me,
+            self._trust,
+            self._sealing,
+            self._connection,
+            self._refusals,
             scope.child("write requests"),
             FrameKind.WRITE,
             Write,
@@ -98,7 +120,9 @@ class WriteServer:
             jobs_max=WRITES_MAX,
             jobs_each_max=WRITES_EACH_MAX,
         )
-        subscription = await self._runtime.transport.subscribe(subject, partial(self._on_message, listener))
+        subscription = await self._connection.transport.subscribe(
+            subject, partial(self._on_message, listener)
+        )
         scope.defer(subscription.close)
 
     def _on_message(self, listener: RequestListener[Write], message: Message) -> None:
@@ -106,7 +130,7 @@ class WriteServer:
         if message.subject.split(".", 4)[-1] == self._route.address:
             listener.take_if_ours(message)
         else:
-            self._runtime.refusals.reject("route", message.subject)
+            self._refusals.reject("route", message.subject)
 
     def take(self, writer: Identity, write: Write) -> Outcome:
         """Publish the value on the local route and return the outcome, or what must be awaited for it.
@@ -153,13 +177,12 @@ class WriteServer:
         return device.outcome(event) or await device.wait(event, min(write.wait_s, WAIT_S_MAX))
 
     def _check_grant(self, writer: Identity, write: Write) -> None:
-        runtime = self._runtime
-        if not runtime.is_ours(writer):
-            decision = runtime.book.require(writer.tag, Action.WRITE_REQUEST, self._route.addr)
+        if not self._me.is_ours(writer):
+            decision = self._trust.book.require(writer.tag, Action.WRITE_REQUEST, self._route.addr)
             if decision.limits:
                 size_bytes = len(write.value)
-                now_ns = runtime.clock.mono_ns()
-                runtime.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+                now_ns = self._me.clock.mono_ns()
+                self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
         if write.schema != self._route.schema.id:
             raise SchemaMismatch(
                 f"{self._route.text} takes {self._route.schema.name} {self._route.schema.id.hex()}",
@@ -175,7 +198,7 @@ class WriteServer:
         claimed = _Leader(writer.tag, write.token, write.proof)
         if claimed != self._leader:
             token = Token.parse(write.token)
-            check_leadership(write.proof, self._runtime.voters, writer.tag, token.election, token.number)
+            check_leadership(write.proof, self._trust.voters, writer.tag, token.election, token.number)
             self._leader = claimed
 
     def _publish_fenced(self, write: Write) -> Event[Any]:

@@ -49,8 +49,17 @@ class Collector(Follower):
         log = parts.durable.log
         position = self._place.store
         super().__init__(
-            parts.runtime, parts.policy_sync, log.proofs, log.entries([route], position), [route], position
+            parts.me,
+            parts.trust,
+            parts.sealing,
+            parts.records.refusals,
+            parts.policy_sync,
+            log.proofs,
+            log.entries([route], position),
+            [route],
+            position,
         )
+        self._opener = parts.sealing.opener
         self._log = log
         self._route = route
         self._recipient = recipient
@@ -74,17 +83,14 @@ class Collector(Follower):
         return Action.REPLAY_READ
 
     async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> None:
-        opener = self._runtime.opener
+        opener = self._opener
         tag = Header.parse(frame).sender_tag
         if not is_mirror(route.address):
             opener.verify_stored(
                 route.addr, frame, await self._proofs.writer(route.addr, tag, entry), route.secrecy
             )
             self._found.append((b"", frame))
-        elif (
-            tag != self._runtime.identity.tag
-            and (batch := await super()._take(entry, route, frame)) is not None
-        ):
+        elif tag != self._me.identity.tag and (batch := await super()._take(entry, route, frame)) is not None:
             mirrored = unwrap(batch)
             voucher = self._vouchers.check(mirrored.voucher)
             if mirrored.fingerprint not in ("", voucher.fingerprint):
@@ -126,7 +132,7 @@ class Collector(Follower):
             try:
                 voucher = await self._vouchers.write(query)
             except FrameRejected as error:
-                self._runtime.refusals.reject(error.reason, self._route.text)
+                self._refusals.reject(error.reason, self._route.text)
                 continue
             if self._is_new(header, self._vouchers.check(voucher).fingerprint):
                 new.append((voucher, frame))

@@ -53,7 +53,7 @@ class Exporter:
         rules = self._rules
         if not (lane.latest and covered(rules.newest_first, self._route.address)):
             return False
-        lag_ms = self._journal.lag_ms(lane, self._parts.runtime.clock.now_ms())
+        lag_ms = self._journal.lag_ms(lane, self._parts.me.clock.now_ms())
         return lag_ms > STALE_INTERVALS * rules.interval_ms
 
     async def fill(self, working: Callable[[], None]) -> None:
@@ -95,9 +95,7 @@ class Exporter:
         for group in fill_parcels(frames):
             headers = [Header.parse(frame) for frame in group]
             events = sum(events_of(header, payloads=payloads) for header in headers)
-            self._journal.append(
-                lane, Parcel(events, voucher, pack(group)), self._parts.runtime.clock.now_ms()
-            )
+            self._journal.append(lane, Parcel(events, voucher, pack(group)), self._parts.me.clock.now_ms())
             self._journal.end_run(lane, lane.open_run.add(headers))
 
     async def acknowledge(self) -> None:
@@ -130,7 +128,7 @@ class Exporter:
     def _newest(self, numbers: range) -> list[Header]:
         """Return the last batch and the last part of a snapshot of each incarnation in these parcels."""
         newest = dict[tuple[bytes, bytes, bool], Header]()
-        directory = self._parts.runtime.directory
+        directory = self._parts.trust.directory
         for number in numbers:
             parcel = self._journal.parcel(self._lane, number)
             with contextlib.suppress(FrameRejected):

@@ -91,9 +91,9 @@ async def run_link(
     :raises StoreUnavailable, StoreDamaged: if its journal cannot be used
     """
     parts = node.session.site_parts()
-    folder = LinkFolder(parts.runtime.context.state_dir, site)
+    folder = LinkFolder(parts.me.context.state_dir, site)
     settings = folder.read()
-    if settings.ours.node_pub != parts.runtime.keys.node_pub:
+    if settings.ours.node_pub != parts.me.keys.node_pub:
         raise ConfigError(
             f"the link to {site} was made with other keys", fix=f"run it as {folder.node}", item=site
         )
@@ -101,7 +101,7 @@ async def run_link(
     failures = asyncio.Queue[BaseException]()
     with folder.running(), open_journal(folder.journal) as journal:
         async with Scope(
-            f"link to {site}", parts.runtime.problems, on_failure=lambda _, error: failures.put_nowait(error)
+            f"link to {site}", parts.records.problems, on_failure=lambda _, error: failures.put_nowait(error)
         ) as scope:
             _Link(node, folder, settings, journal, scope).start(url, login, listen)
             raise await failures.get()
@@ -117,7 +117,10 @@ class _Link:
         scope: Scope,
     ) -> None:
         parts = self._parts = node.session.site_parts()
-        runtime = self._runtime = parts.runtime
+        me = parts.me
+        self._me = parts.me
+        self._book = parts.trust.book
+        self._problems = parts.records.problems
         self._folder = folder
         self._invitation = settings.invitation
         self._log = parts.durable.log
@@ -129,10 +132,10 @@ class _Link:
         self._journal = journal
         self._scope = scope
         tunnel = Tunnel(
-            runtime.keys,
+            me.keys,
             settings.ours,
             settings.secret,
-            lambda card: folder.admit(settings, card, runtime.clock.now_ms()),
+            lambda card: folder.admit(settings, card, me.clock.now_ms()),
         )
         self._endpoint = Endpoint(
             tunnel,
@@ -153,7 +156,7 @@ class _Link:
         self._exported: set[str] = set()
         self._importers: dict[str, Importer] = {}
         self._address = lru_cache(2 * LANES_MAX)(Address.parse)
-        self._queries = SiteQueries(node, folder.site, self._post, settings.our_voters)
+        self._queries = SiteQueries(me, parts.trust.book, node, folder.site, self._post, settings.our_voters)
         parts.responder.serve(SITE_WHY, self._queries.why)
         parts.responder.serve(TRACE, self._queries.trace)
         parts.show_link(self._report)
@@ -161,7 +164,7 @@ class _Link:
 
     def _report(self, sender: Identity) -> LinkReport | None:
         """Return what `meshfold link ls` shows, with the routes whose metadata the sender may read."""
-        book = self._runtime.book
+        book = self._book
         if self._scope.closing or not holds_action(book, sender, Action.META_READ):
             return None
         report = describe(self._site, self._settings, self._journal)
@@ -176,7 +179,7 @@ class _Link:
         )
 
     def _now(self) -> Now:
-        return Now(self._runtime.clock.now_ms(), self._runtime.clock.mono_ms())
+        return Now(self._me.clock.now_ms(), self._me.clock.mono_ms())
 
     def _post(self, message: Ask | Answer) -> bool:
         self._wake.set()
@@ -184,22 +187,21 @@ class _Link:
 
     def _may_leave(self, lane: str) -> bool:
         route = address_of(lane)
-        grants = self._runtime.book.grants_of(self._runtime.identity.tag)
+        grants = self._book.grants_of(self._me.identity.tag)
         allowed = selects(self._rules.routes, route) and carries(grants, route, self._invitation)
         # A node that hears no voter would not learn of a revocation.
         return allowed and self._policy_sync.may_send(None)
 
     def _refusal(self, lane: str) -> str:
         route = address_of(lane)
-        runtime = self._runtime
         try:
             address = self._address(route)
         except WiringError:
             return "this is not a route"
-        if address.text != route or address.owner == runtime.name or not selects(self._rules.accept, route):
+        if address.text != route or address.owner == self._me.name or not selects(self._rules.accept, route):
             return "the receiving site does not accept this route"
-        owns = runtime.book.probe(
-            runtime.identity.tag, Action.OWN, mirror_of(address, self._site).addr
+        owns = self._book.probe(
+            self._me.identity.tag, Action.OWN, mirror_of(address, self._site).addr
         ).allowed
         return "" if owns else "the receiving end has no grant to store it"
 
@@ -209,10 +211,10 @@ class _Link:
         key = f"link {subject}"
         if not problem:
             problems.pop(subject, None)
-            self._runtime.problems.clear(key)
+            self._problems.clear(key)
         elif problems.get(subject) != problem:
             problems[subject] = problem
-            self._runtime.problems.report(key, f"{subject}: {problem}")
+            self._problems.report(key, f"{subject}: {problem}")
             _log.warning("link to %s, %s: %s", self._site, subject, problem)
 
     def _keep(
@@ -289,7 +291,7 @@ class _Link:
 
     def _on_relay_event(self, event: TransportEvent) -> None:
         if event.kind in ("permission", "connected"):
-            self._denied_ms = self._runtime.clock.now_ms() if event.kind == "permission" else 0
+            self._denied_ms = self._me.clock.now_ms() if event.kind == "permission" else 0
 
     def _relay_problem(self, transport: NatsTransport) -> str:
         if not transport.connected:
@@ -322,8 +324,7 @@ class _Link:
 
     async def _find_routes(self, working: Callable[[], None]) -> None:
         rules = self._rules
-        runtime = self._runtime
-        held = carried(runtime.book.grants_of(runtime.identity.tag), self._invitation)
+        held = carried(self._book.grants_of(self._me.identity.tag), self._invitation)
         for pattern in rules.routes:
             fix = (
                 f"meshfold link grant {self._site} {self._invitation} --route '{pattern}'"
@@ -339,7 +340,7 @@ class _Link:
             if (
                 text in self._exported
                 or not selects(rules.routes, text)
-                or self._address(text).owner == runtime.name
+                or self._address(text).owner == self._me.name
             ):
                 continue
             route = Route(self._address(text), Schema.bytes(), listed.secrecy)

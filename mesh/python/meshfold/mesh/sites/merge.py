@@ -38,7 +38,15 @@ class _SiteValues(LatestRead):
         self, parts: Parts, scope: Scope, route: Route[Any], site: str | None, wake: Callable[[], None]
     ) -> None:
         source = parts.durable.log if site is None else SiteSource(parts, route, site)
-        super().__init__(parts.runtime, scope, source, route, ReadOptions("latest", None, None, site))
+        super().__init__(
+            parts.me.graph,
+            parts.me.clock,
+            parts.records.refusals,
+            scope,
+            source,
+            route,
+            ReadOptions("latest", None, None, site),
+        )
         self._wake = wake
         self._graph = Graph()
         self._decoder = self._graph.links.inlet(route)
@@ -61,9 +69,9 @@ class _SiteValues(LatestRead):
         self, batch: StoredBatch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
     ) -> None:
         values = Values(Position())
-        reject = self._runtime.refusals.reject
+        reject = self._refusals.reject
         values.apply(batch)
-        self._runtime.clock.witness(batch.hlc)
+        self._clock.witness(batch.hlc)
         for value in values:
             if (event := self._decode(value)) is None:
                 reject("decode", self.route.text)
@@ -76,7 +84,7 @@ class _SiteValues(LatestRead):
 
     def _decode(self, value: StoredBatch) -> Event[Any] | None:
         ids = (value.producer, value.incarnation)
-        payload = value.upcast(self._runtime.refusals.reject)
+        payload = value.upcast(self._refusals.reject)
         self._decoder.expect(*ids, value.first_seq - 1)
         try:
             taken = self._decoder.push(
@@ -99,7 +107,9 @@ class Merge(Bridge):
     def __init__(
         self, parts: Parts, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]
     ) -> None:
-        runtime = self._runtime = parts.runtime
+        self._node_name = parts.me.name
+        self._graph = parts.me.graph
+        self._records = parts.records
         names = {site and site.partition("@")[0] for site in sites}
         if isinstance(sites, str) or not 0 < len(names) == len(sites):
             raise WiringError(
@@ -111,7 +121,7 @@ class Merge(Bridge):
             )
         for name in names:
             for action in (Action.META_READ, Action.PAYLOAD_OPEN):
-                runtime.require(action, route if name is None else mirror_of(route.addr, name))
+                parts.trust.require(action, route if name is None else mirror_of(route.addr, name))
         super().__init__(into, scope)
         self._input = route
         self._wake = asyncio.Event()
@@ -159,9 +169,9 @@ class Merge(Bridge):
             await self._publish(key, merged)
 
     async def _audit(self, loser: str, winner: str) -> None:
-        audit = self._runtime.audit
+        audit = self._records.audit
         rule = self._input.schema.merge or "owner"
-        audit.note(self._runtime.name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
+        audit.note(self._node_name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
         self._conflicts += 1
         if not self._conflicts % (PENDING_EACH_MAX // 8):
             # Too many entries between two writes would only be counted. The log itself reports a disk that fails.
@@ -175,12 +185,12 @@ class Merge(Bridge):
         time = max(one.time for one in merged.parents)
         while True:
             try:
-                self._runtime.graph.try_publish(
+                self._graph.try_publish(
                     self.route, merged.value, key=key, time=time, parents=merged.parents, taints=taints
                 )
                 self._delivered += 1
             except EncodeError:
-                self._runtime.refusals.reject("schema", self.route.text)
+                self._records.refusals.reject("schema", self.route.text)
             except (QueueFull, WouldBlock):
                 await asyncio.sleep(FULL_S)
                 continue

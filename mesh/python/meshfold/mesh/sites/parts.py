@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.rpc.responder import Handlers
@@ -22,7 +25,10 @@ __all__ = ("LinkNode", "Parts")
 class Parts:
     """The parts of a node that links and their readers call."""
 
-    runtime: Runtime
+    me: ThisNode
+    trust: MeshTrust
+    sealing: Sealing
+    records: Records
     #: says whether the node would hear of a revocation
     policy_sync: PolicySync
     voter_client: VoterClient

@@ -19,6 +19,7 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.lineage import (
     DEPTH_MAX,
     WHY,
@@ -32,7 +33,7 @@ from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
 from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, merge_spans
 from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Answer, Ask
 from meshfold.mesh.sites.parts import LinkNode
-from meshfold.security import Identity
+from meshfold.security import GrantBook, Identity
 
 __all__ = ("SiteQueries",)
 
@@ -53,10 +54,17 @@ class SiteQueries:
     """
 
     def __init__(
-        self, node: LinkNode, site: str, post: Callable[[Ask | Answer], bool], recipient: bytes
+        self,
+        me: ThisNode,
+        book: GrantBook,
+        node: LinkNode,
+        site: str,
+        post: Callable[[Ask | Answer], bool],
+        recipient: bytes,
     ) -> None:
         self._node = node
-        self._runtime = node.session.site_parts().runtime
+        self._me = me
+        self._book = book
         self._site = site
         self._post = post
         self._recipient = recipient
@@ -110,9 +118,8 @@ class SiteQueries:
     async def _answer(self, ask: Ask) -> bytes:
         if ask.command == "recipient":
             return self._recipient
-        runtime = self._runtime
         depth = ask.depth - 1
-        require_action(runtime.book, runtime.identity, Action.META_READ, "answer queries")
+        require_action(self._book, self._me.identity, Action.META_READ, "answer queries")
         if ask.command == "why":
             tree = await self._node.query(WHY, AskWhy(ask.subject, depth, sites=True))
             return msgspec.json.encode(tree) if tree.route else b""
@@ -126,7 +133,7 @@ class SiteQueries:
         return msgspec.json.encode(structs.replace(traces[0], spans=merge_spans(traces))) if traces else b""
 
     async def _pass_on(self, sender: Identity, command: str, subject: str, depth: int) -> bytes:
-        require_action(self._runtime.book, sender, Action.META_READ, "ask another site")
+        require_action(self._book, sender, Action.META_READ, "ask another site")
         return await self.ask(command, subject, depth) if subject else b""
 
     def _renamed(self, route: str, node: str) -> tuple[str, str]:
@@ -145,10 +152,10 @@ class SiteQueries:
         )
 
     def _may_read(self, sender: Identity, route: str) -> bool:
-        book = self._runtime.book
+        book = self._book
         address = Address.parse(route)
         # The other site speaks only for the sites whose routes are accepted from it.
-        accepted = book.probe(self._runtime.identity.tag, Action.OWN, address).allowed
+        accepted = book.probe(self._me.identity.tag, Action.OWN, address).allowed
         return accepted and book.probe(sender.tag, Action.META_READ, address).allowed
 
     async def why(self, sender: Identity, asked: AskWhy) -> Cause:

@@ -47,11 +47,11 @@ class SiteSource:
         self.name, pinned, fingerprint = site.partition("@")
         self.fingerprint = fingerprint if pinned else None
         self.mirror = mirror_of(route.addr, self.name)
-        parts.runtime.require(Action.META_READ, self.mirror)
+        parts.trust.require(Action.META_READ, self.mirror)
 
     def restrict_queries(self) -> None:
         """From now on, whoever asks this node about the route needs the grant on its mirror, too."""
-        mirrors = self.parts.runtime.mirrors
+        mirrors = self.parts.trust.mirrors
         address = self.route.address
         mirrors[address] = tuple({*mirrors.get(address, ()), self.mirror.addr})
 
@@ -77,13 +77,17 @@ class _SiteFollower(Follower):
         self._source = source
         self._parcels = source.log.follow([source.mirror], Position(position.anchor, position.since_ns))
         super().__init__(
-            source.parts.runtime,
+            source.parts.me,
+            source.parts.trust,
+            source.parts.sealing,
+            source.parts.records.refusals,
             source.parts.policy_sync,
             source.log.proofs,
             self._parcels.entries,
             [],
             position,
         )
+        self._opener = source.parts.sealing.opener
         self._waiting: deque[tuple[Delivery, Voucher, bytes]] = deque()
         self._vouchers = Vouchers(source.parts.voter_client)
         self._payloads = False
@@ -95,16 +99,14 @@ class _SiteFollower(Follower):
     async def poll(self) -> StoredBatch | None:
         if self._waiting and not len(self._waiting) % TURN_FRAMES:
             await asyncio.sleep(0)
-        self._runtime.require(
-            Action.PAYLOAD_OPEN if self._payloads else Action.META_READ, self._source.mirror
-        )
+        self._trust.require(Action.PAYLOAD_OPEN if self._payloads else Action.META_READ, self._source.mirror)
         try:
             if not self._waiting and (batch := await self._parcels.poll()) is not None:
                 self._unwrap(batch)
             self.position.since_ns = self._parcels.position.since_ns
             return await self._open_next() if self._waiting else None
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, self._source.mirror.text)
+            self._refusals.reject(error.reason, self._source.mirror.text)
             return None
 
     def _unwrap(self, batch: StoredBatch) -> None:
@@ -150,7 +152,7 @@ class _SiteFollower(Follower):
         payloads = self._payloads
         if not is_for_reader(header, payloads=payloads):
             return None
-        opened = self._runtime.opener.open_stored(
+        opened = self._opener.open_stored(
             route.addr,
             frame,
             voucher.producer,
@@ -159,7 +161,7 @@ class _SiteFollower(Follower):
             key_of=partial(voucher.key_of, keys),
             form="d" if payloads else "m",
         )
-        self._runtime.directory.note_foreign(voucher.producer, self._source.name)
+        self._trust.directory.note_foreign(voucher.producer, self._source.name)
         whole = self._reassemble(route, opened) if header.kind is FrameKind.CHUNK else opened
         if whole is None:
             return None

@@ -10,9 +10,11 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.core.model.problems import Problems
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.store.cut_observers import CutObservers
 from meshfold.mesh.store.downstream import poll_until
 from meshfold.mesh.store.local_store import LocalStore
@@ -88,18 +90,20 @@ class _Cut(NamedTuple):
 class Committer:
     """The transactions of one node. Events that arrive during one fsync share the next."""
 
-    def __init__(self, runtime: Runtime, scope: Scope, store: LocalStore) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, graph: Graph, clock: HybridClock, problems: Problems, scope: Scope, store: LocalStore
+    ) -> None:
+        self._problems = problems
         self.store = store
         self.outputs: list[Output] = []
         self.inputs: list[Input] = []
-        self.observers = CutObservers(runtime)
+        self.observers = CutObservers(graph, clock, problems)
         #: The cut that waits for its observers. It is kept, because at the moment of a new one they might be busy again.
         self._waiting_cut: _Cut | None = None
         self._cut_waits = asyncio.Event()
         self._wake = asyncio.Event()
         self._committing = asyncio.Lock()
-        self._states = OperatorStates(runtime.graph)
+        self._states = OperatorStates(graph)
         self._restored = False
         #: whether a bridge was closed between two cuts; only a restart returns to the last one
         self._torn = False
@@ -174,7 +178,7 @@ class Committer:
 
     def _dropped(self, names: list[str], why: str) -> None:
         for name in names:
-            self._runtime.problems.report(f"operator {name}", f"the saved state of {name} was dropped: {why}")
+            self._problems.report(f"operator {name}", f"the saved state of {name} was dropped: {why}")
 
     async def _run(self) -> None:
         while True:
@@ -220,7 +224,7 @@ class Committer:
                 self._scope.report(PROBLEM, f"durable routes wait: {error}")
             if self._torn:
                 what = "a bridge was closed with unfinished events, so effectively_once has stopped: restart the node"
-                self._runtime.problems.report("durable cut", what)
+                self._problems.report("durable cut", what)
             for output in self.outputs:
                 output.outbox.notify()
             return complete

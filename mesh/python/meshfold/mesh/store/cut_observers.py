@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from meshfold.core import Route
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.core import Graph, Route
+from meshfold.core.model.problems import Problems
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.store.downstream import Downstream
 from meshfold.mesh.store.stalls import Stalls
 
@@ -21,15 +22,17 @@ PROBLEM: Final = "observers of the cut"
 class CutObservers:
     """The observers behind all routes that a node has read with `effectively_once`."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    def __init__(self, graph: Graph, clock: HybridClock, problems: Problems) -> None:
+        self._graph = graph
+        self._clock = clock
+        self._problems = problems
         self._behind: dict[str, Downstream] = {}
         self._stalls = Stalls()
 
     def add(self, route: Route[Any]) -> None:
         """Follow the observers behind a route from now on."""
         if route.address not in self._behind:
-            downstream = Downstream(self._runtime.graph, route, streams=False)
+            downstream = Downstream(self._graph, route, streams=False)
             downstream.include_all_events()
             self._behind[route.address] = downstream
 
@@ -49,7 +52,7 @@ class CutObservers:
 
     def report(self) -> None:
         """Bring the node's problem up to date: an observer that has failed, or one that does not return."""
-        problems = self._runtime.problems
+        problems = self._problems
         unfinished = [queue for downstream in self._behind.values() for queue in downstream.unfinished()]
         if failure := self.failure():
             problems.report(
@@ -57,7 +60,7 @@ class CutObservers:
                 f"effectively_once has stopped on this node, because {failure}:"
                 " mend the cause and restart the node, which continues from the last transaction",
             )
-        elif stalled := self._stalls.look(unfinished, self._runtime.clock.mono_ms()):
+        elif stalled := self._stalls.look(unfinished, self._clock.mono_ms()):
             problems.report(PROBLEM, f"effectively_once waits, because {stalled}")
         else:
             problems.clear(PROBLEM)

@@ -19,8 +19,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from meshfold.core.errors import FrameRejected, MeshfoldError
+from meshfold.core.model.problems import Problems
 from meshfold.core.ports import Message, Subscribed
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry import unpack
 from meshfold.mesh.store.jetstream import JetStream
@@ -136,7 +138,9 @@ class EntryReader:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        connection: BrokerConnection,
+        problems: Problems,
         jetstream: JetStream,
         create: Callable[[str, Anchor], Awaitable[Following]],
         after: Anchor,
@@ -144,7 +148,10 @@ class EntryReader:
         windowed: bool = False,
     ) -> None:
         self._windowed = windowed
-        self._runtime = runtime
+        self._me = me
+        self._connection = connection
+        self._problems = problems
+        self._loop = asyncio.get_running_loop()
         self._jetstream = jetstream
         self._create = create
         self._after = after
@@ -153,7 +160,7 @@ class EntryReader:
         self._arrived = asyncio.Event()
         self._silent = 0
         self._silent_max = SILENT_BEATS
-        self._heard_at = runtime.loop.time()
+        self._heard_at = self._loop.time()
         #: the last message taken, until the consumer is idle
         self._last: Delivery | None = None
         #: whether nothing was stored behind the last message taken
@@ -173,7 +180,7 @@ class EntryReader:
 
         :param frames_left: frames of the last message that the caller has not worked on yet. One message can cover minutes
         """
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._me.clock.now_ms()
         last = self._last
         queue = self._consumer.queue if self._consumer is not None else ()
         if last is not None and frames_left:
@@ -183,7 +190,7 @@ class EntryReader:
         elif last is not None and (last.left or now_ms - last.time_ns // 1_000_000 <= RECENT_MS):
             written_ms = last.written_ms(-1)
         else:
-            return Lag(behind_unknown=self._runtime.loop.time() - self._heard_at > UNHEARD_S)
+            return Lag(behind_unknown=self._loop.time() - self._heard_at > UNHEARD_S)
         return Lag(round(max(0, now_ms - written_ms) / 1e3, 1))
 
     async def open(self) -> None:
@@ -191,31 +198,32 @@ class EntryReader:
 
         :raises MeshfoldError: what `create` raises, unless a retry can help
         """
-        problems = self._runtime.problems
+        problems = self._problems
         subject = f"consumer {id(self)}"
         pause_s = RETRY_S
-        began = self._runtime.loop.time()
+        began = self._loop.time()
         try:
             while self._consumer is None:
-                next_at = self._runtime.loop.time() + pause_s
+                next_at = self._loop.time() + pause_s
                 try:
                     await self._open()
                 except MeshfoldError as error:
                     if not error.retryable:
                         raise
                     problems.report(subject, f"a reader of the store waits: {error}")
-                    await asyncio.sleep(next_at - self._runtime.loop.time())
+                    await asyncio.sleep(next_at - self._loop.time())
                     pause_s = 2 * RETRY_S if next_at - began < ELECTION_S else RETRY_S_MAX
         finally:
             problems.clear(subject)
 
     async def _open(self) -> None:
         await self.close()
-        runtime = self._runtime
         token = os.urandom(16).hex()
         consumer = _Consumer(self._jetstream.outages, self._windowed)
-        subject = f"{runtime.subjects.inbox(runtime.identity.tag)}.{token}"
-        self._subscription = await runtime.transport.subscribe(subject, partial(self._on_message, consumer))
+        subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
+        self._subscription = await self._connection.transport.subscribe(
+            subject, partial(self._on_message, consumer)
+        )
         self.following = await self._create(token, self._after)
         self._consumer = consumer
         self._silent = 0
@@ -223,7 +231,7 @@ class EntryReader:
 
     def _on_message(self, consumer: _Consumer, message: Message) -> None:
         consumer.receive(message)
-        self._heard_at = self._runtime.loop.time()
+        self._heard_at = self._loop.time()
         self._arrived.set()
 
     async def next(self) -> Delivery:
@@ -253,7 +261,7 @@ class EntryReader:
             self.caught_up = not consumer.queue
             self._last = None
         else:
-            await self._runtime.transport.publish(item, b"")
+            await self._connection.transport.publish(item, b"")
         return None
 
     async def _wait(self, consumer: _Consumer) -> None:

@@ -16,12 +16,15 @@ from meshfold.core.errors import DecodeError, FrameRejected, GrantDenied, KeyMis
 from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.schema import rewrite_payloads
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope, is_for_reader, unpack
 from meshfold.mesh.store.entry_reader import Delivery, EntryReader, Lag
 from meshfold.mesh.store.position import TIMES, Position
 from meshfold.mesh.store.proofs import Proofs
-from meshfold.security import Header, Identity, Opened
+from meshfold.security import Header, Identity, Keyring, Opened
 from meshfold.security.chunks import Chunk, Reassembly
 from meshfold.security.epochs import unpack_vector
 from meshfold.security.frame import Flags
@@ -107,22 +110,24 @@ class StoredBatch:
         return None if self.payload is None else rewrite_payloads(self.payload, upcast)
 
 
-def key_is_gone(runtime: Runtime, route: Route[Any], header: Header, attempts: int) -> bool:
+def key_is_gone(
+    me: ThisNode, trust: MeshTrust, keyring: Keyring, route: Route[Any], header: Header, attempts: int
+) -> bool:
     """Whether the epoch of a frame was shredded, or never existed.
 
     :raises GrantDenied: if it has ended, and this node was not given its key
     """
     vector = unpack_vector(header.key_epochs)
     tokens = route.addr.tokens
-    epochs = runtime.keyring.epochs
-    name = runtime.identity.name
+    epochs = keyring.epochs
+    name = me.identity.name
     if any(one.shredded and (one.path, one.vector) == (tokens, vector) for one in epochs.raises):
         return True
-    current = epochs.vector(tokens, runtime.clock.now_ms())
+    current = epochs.vector(tokens, me.clock.now_ms())
     if vector < current and attempts >= PAST_KEY_ATTEMPTS:
         # A grant to read since a time gives no key that began before, whatever may be replayed.
         limited = any(
-            runtime.book.opens_since(runtime.identity.tag, action, route.addr)
+            trust.book.opens_since(me.identity.tag, action, route.addr)
             for action in (Action.META_READ, Action.PAYLOAD_OPEN)
         )
         reading = " --action META_READ --action PAYLOAD_OPEN" if limited else ""
@@ -130,7 +135,7 @@ def key_is_gone(runtime: Runtime, route: Route[Any], header: Header, attempts: i
             f"{name} may not REPLAY_READ {route.text}: events of policy epoch {header.policy_epoch} are stored"
             " under a key that was replaced",
             fix=f"to allow it, run: meshfold grant issue {name} {route.text}{reading} --action REPLAY_READ"
-            f" --caveat epochs=0..{runtime.policy_epoch}",
+            f" --caveat epochs=0..{trust.policy_epoch}",
             principal=name,
             action="REPLAY_READ",
             route=route.text,
@@ -144,14 +149,20 @@ class Follower:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        refusals: Refusals,
         policy_sync: PolicySync,
         proofs: Proofs,
         entries: EntryReader,
         routes: Sequence[Route[Any]],
         position: Position,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._refusals = refusals
         self._policy_sync = policy_sync
         self._proofs = proofs
         self.entries = entries
@@ -175,11 +186,10 @@ class Follower:
         self.loss_reason = "link_loss"
 
     def _action(self, route: Route[Any]) -> Action:
-        runtime = self._runtime
         allowed = (
             action
             for action in (Action.PAYLOAD_OPEN, Action.OWN)
-            if runtime.book.probe(runtime.identity.tag, action, route.addr).allowed
+            if self._trust.book.probe(self._me.identity.tag, action, route.addr).allowed
         )
         return next(allowed, Action.META_READ)
 
@@ -224,11 +234,11 @@ class Follower:
             return None
         entry, route, frame = self._frames[0]
         self._work += len(frame)
-        self._runtime.require(self._actions[route.address], route)
+        self._trust.require(self._actions[route.address], route)
         try:
             batch = await self._take(entry, route, frame)
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, route.text)
+            self._refusals.reject(error.reason, route.text)
             self._frames.clear()
             return None
         self._frames.popleft()
@@ -245,7 +255,7 @@ class Follower:
                 raise FrameRejected("route", "an entry of another route")
             self._frames.extend((entry, route, frame) for frame in unpack(entry.data))
         except FrameRejected as error:
-            self._runtime.refusals.reject(error.reason, entry.subject)
+            self._refusals.reject(error.reason, entry.subject)
 
     def _finish(self, entry: Delivery) -> None:
         """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
@@ -271,13 +281,14 @@ class Follower:
         self, route: Route[Any], header: Header, frame: bytes, sender: Identity, payloads: bool
     ) -> Opened | None:
         """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will."""
-        runtime = self._runtime
         attempts = 0
         while True:
             try:
-                return runtime.opener.open_stored(route.addr, frame, sender, route.secrecy, payloads=payloads)
+                return self._sealing.opener.open_stored(
+                    route.addr, frame, sender, route.secrecy, payloads=payloads
+                )
             except KeyMissing:
-                attempts += runtime.policy.in_grace(runtime.clock.mono_ms(), VOTERS_HEARD_MS)
+                attempts += self._trust.policy.in_grace(self._me.clock.mono_ms(), VOTERS_HEARD_MS)
             source = route.addr.tag + sender.tag + header.incarnation
             numbers = header.first_seq, header.first_seq + header.n_events - 1
             has_events = header.schema_id != SNAPSHOT_SCHEMA
@@ -285,7 +296,7 @@ class Follower:
                 return None
             if self._had_later_frame(route, header):
                 return None
-            if key_is_gone(runtime, route, header, attempts):
+            if key_is_gone(self._me, self._trust, self._sealing.keyring, route, header, attempts):
                 if has_events:
                     self.position.touch(source).add(*numbers)
                     self.unreadable += header.n_events
@@ -308,7 +319,7 @@ class Follower:
             )
         except FrameRejected as error:
             # Usually it was stored twice. The other frames of its entry may still be new.
-            self._runtime.refusals.reject(error.reason, route.text)
+            self._refusals.reject(error.reason, route.text)
             return None
         return None if whole is None else Opened(header, opened.sender, *whole)
 

@@ -13,7 +13,8 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of, wait_for_event
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.downstream import Marks, poll_until
@@ -54,14 +55,17 @@ class HistoryRead(DurableRead):
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        records: Records,
         scope: Scope,
         log: Source,
         committer: Committer,
         route: Route[Any],
         options: ReadOptions,
     ) -> None:
-        super().__init__(runtime, scope, log, route, options)
+        super().__init__(me.graph, me.clock, records.refusals, scope, log, route, options)
+        self._me = me
+        self._records = records
         self._committer = committer
         self._key = f"reader/{options.key_of(route.address)}/{options.name}"
         self._in_cut = options.contract == "effectively_once"
@@ -133,7 +137,7 @@ class HistoryRead(DurableRead):
         if state is not None and 0 < follower.position.anchor.seq < state.expired_seq:
             what = f"events of {self.route.text} expired before {self.options.name} had read them: keep more, or read sooner"
             what += " (this is shown until the node restarts)"
-            self._runtime.problems.report(f"expired {self.route.address}", what)
+            self._records.problems.report(f"expired {self.route.address}", what)
 
     async def _seek(self, follower: Follower) -> None:
         """Skip the events before `since`."""
@@ -234,7 +238,7 @@ class HistoryRead(DurableRead):
 
     def _consumed(self) -> int:
         """The delivered events that wait neither in the inlet nor in a queue of the route."""
-        edges = [one for one in self._runtime.graph.flow.edges() if one.route.address == self.route.address]
+        edges = [one for one in self._me.graph.flow.edges() if one.route.address == self.route.address]
         return self._delivered - self._inlet.held - max((one.counters.pending for one in edges), default=0)
 
     async def _save_regularly(self) -> None:
@@ -268,7 +272,7 @@ class HistoryRead(DurableRead):
         if self._in_cut and not unfinished and not self._committer.may_read.is_set():
             self._committer.wake()
         holding = [*self._downstream.full(), *unfinished]
-        stalled = self._stalls.look(holding, self._runtime.clock.mono_ms())
+        stalled = self._stalls.look(holding, self._me.clock.mono_ms())
         if stalled is None:
             self._scope.clear("observers")
         else:

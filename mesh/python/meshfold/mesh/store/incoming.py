@@ -10,12 +10,13 @@ from functools import partial
 from typing import Any, Final
 
 from meshfold._native import forget_producer
-from meshfold.core import Event, Route
+from meshfold.core import Event, Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
 from meshfold.core.model.registry import Taint
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.base import Bridge
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.accounts import Accounts
 from meshfold.mesh.store.downstream import Downstream
@@ -35,23 +36,30 @@ class DurableRead(Bridge):
     """Delivers batches to the graph as fast as its readers give credit. After a refusal it goes on once the cause has ended."""
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, log: Source, route: Route[Any], options: ReadOptions
+        self,
+        graph: Graph,
+        clock: HybridClock,
+        refusals: Refusals,
+        scope: Scope,
+        log: Source,
+        route: Route[Any],
+        options: ReadOptions,
     ) -> None:
         super().__init__(route, scope)
-        self._runtime = runtime
+        self._graph = graph
+        self._clock = clock
+        self._refusals = refusals
         self._log = log
         self.options = options
         self._follower: Follower | None = None
-        self._inlet = runtime.graph.links.inlet(route, name="bridge")
+        self._inlet = graph.links.inlet(route, name="bridge")
         self._credit = asyncio.Event()
         # Only the node's loop delivers, so that a cut knows how far a batch has come.
         self._inlet.on_room = self._on_credit
         streams = options.contract == "at_least_once"
-        self._downstream = Downstream(runtime.graph, route, streams=streams)
+        self._downstream = Downstream(graph, route, streams=streams)
         self._taints = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
-        self._accounts = Accounts(
-            route.text, runtime.clock.mono_ns(), partial(forget_producer, runtime.graph, route)
-        )
+        self._accounts = Accounts(route.text, clock.mono_ns(), partial(forget_producer, graph, route))
         self._delivered = self._frames = 0
         self._dropped: Counter[str] = Counter()
         self.rate = self._accounts.rate
@@ -111,7 +119,7 @@ class DurableRead(Bridge):
         :raises SchemaMismatch: if it has a schema that the route neither has nor converts
         :raises TaintExceeded: if the route does not allow its taints
         """
-        graph = self._runtime.graph
+        graph = self._graph
         ids = (batch.producer, batch.incarnation)
         if ids == (graph.producer, graph.incarnation):
             return
@@ -125,13 +133,13 @@ class DurableRead(Bridge):
             try:
                 taken = self._inlet.push(
                     batch.meta,
-                    batch.upcast(self._runtime.refusals.reject),
+                    batch.upcast(self._refusals.reject),
                     producer=ids[0],
                     incarnation=ids[1],
                     taints=(*self._taints, *taints),
                 )
             except DecodeError:
-                self._runtime.refusals.reject("batch", self.route.text)
+                self._refusals.reject("batch", self.route.text)
                 self._drop(batch, "link_loss", batch.count - skip)
                 return
             account.last_seq = taken.last_seq
@@ -148,7 +156,7 @@ class DurableRead(Bridge):
                 self._inlet.go_on()
         account.delivered = account.delivered + count
         account.pending = 0
-        self.rate.note(self._runtime.clock.mono_ns(), count, None)
+        self.rate.note(self._clock.mono_ns(), count, None)
 
     def _position(self, follower: Follower) -> Position:
         """The events that have entered the graph."""
@@ -163,7 +171,7 @@ class DurableRead(Bridge):
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""
-        return self._runtime.graph.latest(self.route)
+        return self._graph.latest(self.route)
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """Note that an incarnation of a producer has ended. This node learns that only if it gets the producer's heartbeats."""
@@ -173,7 +181,7 @@ class DurableRead(Bridge):
         """The accounting of the last incarnations, as far as this reader has come."""
         follower = self._follower if self._state != "closed" else None
         lag = Lag() if follower is None else follower.lag()
-        rows = self._accounts.rows(reader, self._runtime.clock.mono_ns(), lag)
+        rows = self._accounts.rows(reader, self._clock.mono_ns(), lag)
         return [row for row in rows if row.producer or self._state != "closed"]
 
     @property

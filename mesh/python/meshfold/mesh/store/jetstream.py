@@ -17,7 +17,8 @@ import msgspec
 
 from meshfold.core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold.core.ports import Message, TransportEvent
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
 
@@ -83,9 +84,10 @@ def _random_tokens() -> Iterator[str]:
 class JetStream:
     """The requests of one node. Each has a random reply subject, so that no other member can answer in the broker's place."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self._inbox = f"{runtime.subjects.inbox(runtime.identity.tag)}.{os.urandom(16).hex()}"
+    def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
+        self._me = me
+        self._connection = connection
+        self._inbox = f"{connection.subjects.inbox(me.identity.tag)}.{os.urandom(16).hex()}"
         self._waiting: dict[str, asyncio.Future[Message | None]] = {}
         self._subscribing = asyncio.Lock()
         self._subscribed = False
@@ -95,11 +97,11 @@ class JetStream:
         self.outages = 0
         #: when it came back, by the clock of the event loop; None while it is lost
         self.reconnected_at: float | None = None
-        runtime.transport.on_event(self._on_event)
+        connection.transport.on_event(self._on_event)
 
     def _on_event(self, event: TransportEvent) -> None:
         if event.kind == "connected" and self.reconnected_at is None:
-            self.reconnected_at = self._runtime.loop.time()
+            self.reconnected_at = asyncio.get_running_loop().time()
         elif event.kind == "disconnected":
             self.reconnected_at = None
             self.outages += 1
@@ -114,7 +116,7 @@ class JetStream:
     async def _subscribe(self) -> None:
         async with self._subscribing:
             if not self._subscribed:
-                await self._runtime.transport.subscribe(
+                await self._connection.transport.subscribe(
                     f"{self._inbox}.*", lambda one: self._answer(one.subject, one)
                 )
                 self._subscribed = True
@@ -134,7 +136,7 @@ class JetStream:
         :raises StoreDamaged: if the stream is not the expected one
         :raises ConfigError: if JetStream is not enabled
         """
-        publish = self._runtime.transport.publish
+        publish = self._connection.transport.publish
         return await self.receive(
             lambda reply: publish(subject, data, reply=reply, headers=headers), subject, kind, timeout_s
         )
@@ -143,8 +145,8 @@ class JetStream:
         self, send: Callable[[str], Awaitable[object]], subject: str, kind: type[T], timeout_s: float
     ) -> T:
         """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`."""
-        transport = self._runtime.transport
-        loop = self._runtime.loop
+        transport = self._connection.transport
+        loop = asyncio.get_running_loop()
         message = None
         # Without a connection the client would keep the message, and send it to a server that may have lost earlier ones.
         if transport.connected:
@@ -179,11 +181,11 @@ class JetStream:
 
         It has no `Nats-Msg-Id`: those count for the whole stream, so another writer could suppress it.
         """
-        runtime = self._runtime
+        me = self._me
         digest = hashlib.sha256(data).digest()
         # The times of start records rise even if the clock is set back.
-        run = runtime.start_record.hlc if runtime.start_record is not None else runtime.started_ms << 16
-        label = Label(runtime.identity.tag, run, next(self._labels), events, digest)
+        run = me.start_record.hlc if me.start_record is not None else me.started_ms << 16
+        label = Label(me.identity.tag, run, next(self._labels), events, digest)
         headers = {
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from meshfold.core import Route
+from meshfold.core import Graph, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, GrantDenied
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold.mesh.store.follower import Follower, StoredBatch
 from meshfold.mesh.store.incoming import DurableRead
@@ -33,9 +34,16 @@ class LatestRead(DurableRead):
     """
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, log: Source, route: Route[Any], options: ReadOptions
+        self,
+        graph: Graph,
+        clock: HybridClock,
+        refusals: Refusals,
+        scope: Scope,
+        log: Source,
+        route: Route[Any],
+        options: ReadOptions,
     ) -> None:
-        super().__init__(runtime, scope, log, route, options)
+        super().__init__(graph, clock, refusals, scope, log, route, options)
         #: the events whose effect the graph has
         self._applied = Position()
         self._token = 0
@@ -52,7 +60,7 @@ class LatestRead(DurableRead):
         async with self._log.follow([self.route]) as follower:
             self._follower = follower
             await self._open(follower)
-            values = await load_values(self._runtime, self._log, follower)
+            values = await load_values(self._refusals, self._log, follower)
             # This reader waits for no queue. So only one load, whose size is limited, may exceed their capacity.
             keep = not self._downstream.full()
             for count, value in enumerate(values, 1):
@@ -71,7 +79,7 @@ class LatestRead(DurableRead):
                     if not await self._take(follower, values.tasks.order(batch)):
                         return
                 except FrameRejected as error:
-                    self._runtime.refusals.reject(error.reason, self.route.text)
+                    self._refusals.reject(error.reason, self.route.text)
 
     async def _take(self, follower: Follower, batch: StoredBatch) -> bool:
         """Apply a new batch. Return False if the values have to be loaded again."""

@@ -19,8 +19,12 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
 from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.store import (
@@ -80,19 +84,27 @@ class DurableLog:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
         requester: Requester,
         voters: VoterClient,
         policy_sync: PolicySync,
         may_seal: Callable[[Route[Any], int], bool],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._records = records
         self._requester = requester
         self._voters = voters
         self._policy_sync = policy_sync
         self._may_seal = may_seal
-        self.jetstream = JetStream(runtime)
-        self.proofs = Proofs(runtime, voters)
+        self.jetstream = JetStream(me, connection)
+        self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
         #: the last query `durable_declare` of each route, and its answer
         self._declared: dict[str, tuple[Declare, Declared]] = {}
         self._generation = "", -GENERATION_MS
@@ -111,8 +123,8 @@ class DurableLog:
         :raises Fenced: if a writer has shown a newer token
         :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
         """
-        await self._runtime.wait_for_login()
-        if route.shreddable and not self._runtime.keyring.epochs.outside(route.addr.tokens):
+        await self._connection.wait_for_login()
+        if route.shreddable and not self._sealing.keyring.epochs.outside(route.addr.tokens):
             await self._voters.ask(KEY_DECLARE, DeclareShreddable(route.address))
         query = Declare(
             route.address,
@@ -128,7 +140,7 @@ class DurableLog:
     async def _declare(self, query: Declare) -> Declared:
         declared = await self._voters.ask(DURABLE_DECLARE, query)
         self._declared[query.route] = query, declared
-        self._generation = declared.generation, self._runtime.clock.mono_ms()
+        self._generation = declared.generation, self._me.clock.mono_ms()
         return declared
 
     def _declaration(self, route: Route[Any]) -> tuple[Declare, Declared]:
@@ -138,7 +150,7 @@ class DurableLog:
 
     def stamp(self, route: Route[Any]) -> int | None:
         """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
-        stamp = self._runtime.clock.stamp()
+        stamp = self._me.clock.stamp()
         return stamp if self._may_seal(route, stamp >> 16) else None
 
     async def wait_for_stamp(self, route: Route[Any]) -> int:
@@ -147,7 +159,7 @@ class DurableLog:
         :raises GrantDenied: if this node does not own the route any more
         """
         while (stamp := self.stamp(route)) is None:
-            self._runtime.require(Action.OWN, route)
+            self._trust.require(Action.OWN, route)
             await asyncio.sleep(RETRY_S)
         return stamp
 
@@ -170,11 +182,11 @@ class DurableLog:
             "first_seq": batch.first_seq,
             "count": batch.count,
             "hlc": stamp,
-            "policy_epoch": self._runtime.policy_epoch,
+            "policy_epoch": self._trust.policy_epoch,
             "compress": route.schema.compress == "safe" and not getattr(batch, "mixed_sources", True),
             "secrecy": "none" if route.secrecy == "none" else "sealed",
         }
-        sealer = self._runtime.sealer
+        sealer = self._sealing.sealer
         address = stored_address(address or route.addr)
         meta = envelope.wrap(batch.meta)
         payload = batch.payload
@@ -193,14 +205,15 @@ class DurableLog:
         :raises GrantDenied: if this node needs REPLAY_READ for the key
         :raises FrameRejected: if it is not valid
         """
-        runtime = self._runtime
         attempts = 0
         while True:
             try:
-                return runtime.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
+                return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
             except KeyMissing:
                 attempts += 1
-            if key_is_gone(runtime, route, Header.parse(frame), attempts):
+            if key_is_gone(
+                self._me, self._trust, self._sealing.keyring, route, Header.parse(frame), attempts
+            ):
                 return None
             self._policy_sync.request_keys()
             await asyncio.sleep(KEY_POLL_S)
@@ -213,18 +226,17 @@ class DurableLog:
         :raises GrantDenied: if this node does not own the route any more
         :raises MeshfoldError: as `JetStream.request`
         """
-        runtime = self._runtime
-        runtime.require(Action.OWN, route)
+        self._trust.require(Action.OWN, route)
         timeout_s = min(ACK_S + len(data) * 2**self._timeouts / LINK_BYTES_PER_S, ACK_S_MAX)
-        subject = subject or runtime.subjects.route("s", route.addr)
-        began = runtime.loop.time()
+        subject = subject or self._connection.subjects.route("s", route.addr)
+        began = asyncio.get_running_loop().time()
         try:
             stored = await self.jetstream.store(subject, data, events, declared, timeout_s)
         except TransportTimeout:
-            if runtime.loop.time() - began >= ACK_S:
+            if asyncio.get_running_loop().time() - began >= ACK_S:
                 self._timeouts = min(self._timeouts + 1, TIMEOUTS_MAX)
             raise
-        if runtime.loop.time() - began < ACK_S / 2:
+        if asyncio.get_running_loop().time() - began < ACK_S / 2:
             self._timeouts = max(0, self._timeouts - 1)
         return stored
 
@@ -280,13 +292,23 @@ class DurableLog:
                 self.proofs.learn(writer)
             return following
 
-        return EntryReader(self._runtime, self.jetstream, create, start.anchor)
+        return EntryReader(
+            self._me, self._connection, self._records.problems, self.jetstream, create, start.anchor
+        )
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the batches of up to 64 routes. It changes `position` as it reads; None is the first entry."""
         start = position or Position()
         return Follower(
-            self._runtime, self._policy_sync, self.proofs, self.entries(routes, start), routes, start
+            self._me,
+            self._trust,
+            self._sealing,
+            self._records.refusals,
+            self._policy_sync,
+            self.proofs,
+            self.entries(routes, start),
+            routes,
+            start,
         )
 
     async def state(self, route: Route[Any]) -> RouteState | None:
@@ -306,7 +328,7 @@ class DurableLog:
     async def generation(self, route: Route[Any]) -> str:
         """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""
         async with self._asking:
-            now_ms = self._runtime.clock.mono_ms()
+            now_ms = self._me.clock.mono_ms()
             if now_ms - self._generation[1] >= GENERATION_MS:
                 answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
                 self._generation = answer.generation, now_ms
@@ -342,7 +364,7 @@ class DurableLog:
         :param snapshot: see `Acknowledge`
         :raises TransportTimeout: if it does not answer
         """
-        identity = self._runtime.directory.lookup(producer)
+        identity = self._trust.directory.lookup(producer)
         if identity is not None:
             query = Acknowledge(route.address, incarnation, seq, level, snapshot)
             await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)

@@ -16,13 +16,15 @@ from meshfold.core.errors import Fenced, MeshfoldError, QueueFull, TooLarge, Tra
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import Bridge, Level
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.entry import Envelope
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
 from meshfold.mesh.store.snapshots import Snapshots
 from meshfold.mesh.store.writer import CONFIRM_S, IDLE_S, RouteWriter
+from meshfold.security import Keyring
 
 __all__ = ("DurableShare",)
 
@@ -62,7 +64,9 @@ class DurableShare(Bridge):
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        keyring: Keyring,
+        refusals: Refusals,
         scope: Scope,
         log: DurableLog,
         committer: Committer,
@@ -72,7 +76,9 @@ class DurableShare(Bridge):
         live: Bridge,
     ) -> None:
         super().__init__(route, scope)
-        self._runtime = runtime
+        self._me = me
+        self._keyring = keyring
+        self._refusals = refusals
         self._log = log
         self._committer = committer
         self._live = live
@@ -80,16 +86,16 @@ class DurableShare(Bridge):
         self.in_cut = options.contract == "effectively_once"
         self._storing = self._scope.child("storing")
         self.writer = RouteWriter(
-            runtime, self._storing, log, committer, route, options, route.address, in_cut=self.in_cut
+            me, self._storing, log, committer, route, options, route.address, in_cut=self.in_cut
         )
         self.staged = self.writer.staged
         self.outbox = self.writer.outbox
         self._sender = self.writer.sender
         self._envelope = Envelope(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
-        self._published = runtime.graph.flow.published
+        self._published = me.graph.flow.published
         self._before_seq = self._published(route)
-        self._tap = runtime.graph.links.tap(
+        self._tap = me.graph.links.tap(
             route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
         )
         #: the last event that was sealed, and the last ones that readers have acknowledged
@@ -129,7 +135,14 @@ class DurableShare(Bridge):
         self.writer.start(self._each_round)
         if self.options.contract == "latest":
             snapshots = self._snapshots = Snapshots(
-                self._runtime, self._log, self.route, self.outbox, self._envelope, self.writer.add
+                self._me,
+                self._keyring,
+                self._refusals,
+                self._log,
+                self.route,
+                self.outbox,
+                self._envelope,
+                self.writer.add,
             )
             self._storing.spawn("writing snapshots", self._compact(snapshots))
         await self.outbox.until(lambda: self._sender.started or self.writer.refusal)

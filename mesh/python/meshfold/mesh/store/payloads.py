@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold.core import Event, Route
+from meshfold.core import Event, Graph, Route
 from meshfold.core.errors import (
     FrameRejected,
     MeshfoldError,
@@ -23,9 +23,10 @@ from meshfold.core.errors import (
 )
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, ChunkIndex, Fetch
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.protocol.live import ChunkPart, ChunkQuery
 from meshfold.mesh.protocol.store import DURABLE_CHUNK, Declared, FetchChunk, chunk_id
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry import Envelope, Sections, unpack
 from meshfold.mesh.store.jetstream import NO_MESSAGE
@@ -54,8 +55,12 @@ class _Delivery(msgspec.Struct):
 class StoredPayloads:
     """Stores and fetches chunks for one node. Call it in the node's event loop."""
 
-    def __init__(self, runtime: Runtime, voters: VoterClient, log: DurableLog) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, graph: Graph, subjects: Subjects, refusals: Refusals, voters: VoterClient, log: DurableLog
+    ) -> None:
+        self._graph = graph
+        self._subjects = subjects
+        self._refusals = refusals
         self._voters = voters
         self._log = log
 
@@ -83,7 +88,7 @@ class StoredPayloads:
                 await self._store(route, name, part, declared, timeout_s)
 
     def _source(self, event: Event[Any]) -> Fetch:
-        graph = self._runtime.graph
+        graph = self._graph
         reference = event.payload_reference
         # The hash in the event proves the chunks, even after their owner was revoked.
         if event.producer != graph.producer or reference is None or not Reference.parse(reference).root:
@@ -98,7 +103,7 @@ class StoredPayloads:
         self, route: Route[Any], name: bytes, part: ChunkPart, declared: Declared, timeout_s: float
     ) -> None:
         log = self._log
-        subject = self._runtime.subjects.chunk(name, route.addr)
+        subject = self._subjects.chunk(name, route.addr)
         batch = Sections(1, 1, name + bytes([part.more]), part.data)
         why = "its key is missing"
         try:
@@ -135,7 +140,7 @@ class StoredPayloads:
                     raise FrameRejected("route", "another chunk")
                 return ChunkPart(opened.payload or b"", bool(meta[-1]))
             except FrameRejected as error:
-                self._runtime.refusals.reject(error.reason, event.route.text)
+                self._refusals.reject(error.reason, event.route.text)
                 after = message.seq
         raise StoreUnavailable("foreign messages hide a stored chunk", path="jetstream", because="unsure")
 

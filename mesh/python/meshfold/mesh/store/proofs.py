@@ -15,11 +15,12 @@ from typing import Final
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.protocol.store import DURABLE_PROVE, DURABLE_STATE, AskState, Proof, Prove, Writer
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry_reader import Delivery
-from meshfold.security import Grant, Identity
+from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.stored import StoreCheckpoint
 
 __all__ = ("Proofs", "learn_writer")
@@ -30,29 +31,33 @@ WRITERS_MAX: Final = 4096
 CHECKPOINTS_MAX: Final = 256
 
 
-def learn_writer(runtime: Runtime, writer: Writer) -> Identity:
+def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writer: Writer) -> Identity:
     """Add the grants of a writer that the voters have recorded, and return its identity, which may have expired."""
     identity = Identity.parse(writer.identity)
-    for raw in (one for one in writer.grants if not runtime.book.has(identity.tag, one)):
+    for raw in (one for one in writer.grants if not book.has(identity.tag, one)):
         with contextlib.suppress(FrameRejected):
-            runtime.book.add(Grant.parse(raw), runtime.clock.now_ms())
+            book.add(Grant.parse(raw), clock.now_ms())
     with contextlib.suppress(FrameRejected):
-        return runtime.directory.admit(writer.identity)
+        return directory.admit(writer.identity)
     return identity
 
 
 class Proofs:
     """The writers that this node knows, and the last checkpoint that it needed of each."""
 
-    def __init__(self, runtime: Runtime, voters: VoterClient) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, clock: HybridClock, directory: Directory, book: GrantBook, voters: VoterClient
+    ) -> None:
+        self._clock = clock
+        self._directory = directory
+        self._book = book
         self._voters = voters
         self._writers: OrderedDict[bytes, Identity] = OrderedDict()
         self._checkpoints: OrderedDict[tuple[str, bytes], StoreCheckpoint] = OrderedDict()
 
     def learn(self, writer: Writer) -> None:
         """Remember a writer that a voter named."""
-        identity = learn_writer(self._runtime, writer)
+        identity = learn_writer(self._clock, self._directory, self._book, writer)
         self._writers[identity.tag] = identity
         if len(self._writers) > WRITERS_MAX:
             self._writers.popitem(last=False)
@@ -93,9 +98,9 @@ class Proofs:
         return self._writers[tag]
 
     def _owns(self, address: Address, tag: bytes) -> bool:
-        if tag not in self._writers and (known := self._runtime.directory.lookup(tag)) is not None:
+        if tag not in self._writers and (known := self._directory.lookup(tag)) is not None:
             self._writers[tag] = known
-        return tag in self._writers and self._runtime.book.probe(tag, Action.OWN, address).allowed
+        return tag in self._writers and self._book.probe(tag, Action.OWN, address).allowed
 
     async def _checkpoint(
         self, address: Address, tag: bytes, entry: Delivery, *, unless_owner: bool

@@ -16,7 +16,9 @@ from meshfold.core.model.registry import Action
 from meshfold.mesh.live import Bridge, OutgoingBridge
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.enrolment.link_grants import carries
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.route_rows import OutboxRow
 from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
@@ -32,7 +34,7 @@ from meshfold.mesh.store.outgoing import DurableShare
 from meshfold.mesh.store.payloads import StoredPayloads
 from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.writer import RouteWriter
-from meshfold.security import Identity
+from meshfold.security import Identity, Keyring
 
 __all__ = ("DurableRoutes",)
 
@@ -46,18 +48,26 @@ class DurableRoutes:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        records: Records,
         scope: Scope,
         handlers: Handlers,
         bridges: Bridges,
         log: DurableLog,
         payloads: StoredPayloads,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._records = records
         self._bridges = bridges
         self.log = log
         self.payloads = payloads
-        self.committer = Committer(runtime, scope, LocalStore(runtime.store.restart_state.folder / FILE))
+        self.committer = Committer(
+            me.graph, me.clock, records.problems, scope, LocalStore(me.store.restart_state.folder / FILE)
+        )
         self._shares: dict[str, DurableShare] = {}
         self._reads: dict[str, DurableRead] = {}
         self._merges: dict[str, Bridge] = {}
@@ -95,7 +105,16 @@ class DurableRoutes:
         beside = live(LIVE_FLOW)
         beside.on_demand = is_first
         bridge = DurableShare(
-            self._runtime, self._scope, self.log, self.committer, route, options, policy, beside
+            self._me,
+            self._keyring,
+            self._records.refusals,
+            self._scope,
+            self.log,
+            self.committer,
+            route,
+            options,
+            policy,
+            beside,
         )
         self._shares[route.address] = bridge
         return bridge
@@ -105,7 +124,7 @@ class DurableRoutes:
 
         :param source: for a route of another site; it has checked the grants
         """
-        runtime = self._runtime
+        me = self._me
         key = options.key_of(route.address)
         known = self._reads.get(key)
         live = self._bridges.incoming.get(key)
@@ -116,13 +135,17 @@ class DurableRoutes:
         if live is not None and live.state != "closed":
             raise _in_use(route, "read")
         if source is None:
-            runtime.require(Action.META_READ, route)
+            self._trust.require(Action.META_READ, route)
         if options.name is not None:
             self._require_folder(route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
-            LatestRead(runtime, self._scope, source or self.log, route, options)
+            LatestRead(
+                me.graph, me.clock, self._records.refusals, self._scope, source or self.log, route, options
+            )
             if options.contract == "latest"
-            else HistoryRead(runtime, self._scope, source or self.log, self.committer, route, options)
+            else HistoryRead(
+                me, self._records, self._scope, source or self.log, self.committer, route, options
+            )
         )
         bridge.start()
         return bridge
@@ -145,7 +168,7 @@ class DurableRoutes:
         :raises WiringError: if this process does not own the node's folder
         """
         self._require_folder(route)
-        return RouteWriter(self._runtime, scope, self.log, self.committer, route, options, key)
+        return RouteWriter(self._me, scope, self.log, self.committer, route, options, key)
 
     def outbox_rows(self) -> list[OutboxRow]:
         """Return the counters of the open outboxes, with one row for each route."""
@@ -153,7 +176,7 @@ class DurableRoutes:
         for output in self.committer.outputs:
             writer = output.writer if isinstance(output, DurableShare) else output
             if isinstance(writer, RouteWriter):
-                backlog = writer.outbox.backlog(self._runtime.clock.now_ms())
+                backlog = writer.outbox.backlog(self._me.clock.now_ms())
                 sums.setdefault(writer.route.text, Counter()).update(
                     writer.counters, events=writer.events, backlog=backlog
                 )
@@ -167,21 +190,21 @@ class DurableRoutes:
         return bridge
 
     def _require_folder(self, route: Route[Any]) -> None:
-        if self._runtime.start_record is None:
+        if self._me.start_record is None:
             raise WiringError(
-                f"{route.text} needs the folder of {self._runtime.name}, which this process does not own",
+                f"{route.text} needs the folder of {self._me.name}, which this process does not own",
                 fix="open a node with a name of its own",
                 item=route.text,
             )
 
     async def _acknowledge(self, sender: Identity, query: Acknowledge) -> Nothing:
         # A reader of metadata does not have the events, and only a link knows what another site has.
-        book = self._runtime.book
+        book = self._trust.book
         address = Address.parse(query.route)
         allowed = carries(book.grants_of(sender.tag), address.text) or (
             query.level == "stored" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
-        if allowed and query.route in self._shares and query.incarnation == self._runtime.graph.incarnation:
+        if allowed and query.route in self._shares and query.incarnation == self._me.graph.incarnation:
             self._shares[query.route].acknowledged(query.level, query.seq, query.snapshot)
         return NOTHING
 

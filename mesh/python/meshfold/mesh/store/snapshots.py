@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, TooLarge
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope, Sections
 from meshfold.mesh.store.entry_reader import RETRY_S
@@ -20,6 +21,7 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.outbox import Outbox
 from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.values import FENCE, Values
+from meshfold.security import Keyring
 
 __all__ = ("Snapshots", "check_token", "load_values")
 
@@ -43,7 +45,7 @@ async def check_token(log: Source, follower: Follower, batch: StoredBatch) -> No
             raise FrameRejected("fence", f"nobody has won the token {batch.token}")
 
 
-async def load_values(runtime: Runtime, log: Source, follower: Follower) -> Values:
+async def load_values(refusals: Refusals, log: Source, follower: Follower) -> Values:
     """Read what is stored of a route. Raises as `Follower.next`."""
     values = Values(follower.position)
     async for stored in follower.backlog():
@@ -53,7 +55,7 @@ async def load_values(runtime: Runtime, log: Source, follower: Follower) -> Valu
                 await check_token(log, follower, batch)
             values.apply(batch)
         except FrameRejected as error:
-            runtime.refusals.reject(error.reason, batch.route.text)
+            refusals.reject(error.reason, batch.route.text)
         await asyncio.sleep(0)
     return values
 
@@ -66,14 +68,18 @@ class Snapshots:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        keyring: Keyring,
+        refusals: Refusals,
         log: DurableLog,
         route: Route[Any],
         outbox: Outbox,
         envelope: Envelope,
         add: Callable[[list[bytes]], None],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._keyring = keyring
+        self._refusals = refusals
         self._log = log
         self._route = route
         self._outbox = outbox
@@ -95,9 +101,9 @@ class Snapshots:
         :raises TooLarge: if the values need more than an eighth of the route's size
         :raises MeshfoldError: as `Follower.next` and `DurableLog.trim`
         """
-        runtime = self._runtime
+        me = self._me
         outbox = self._outbox
-        epochs = runtime.keyring.epochs.vector(self._route.addr.tokens, runtime.clock.now_ms())
+        epochs = self._keyring.epochs.vector(self._route.addr.tokens, me.clock.now_ms())
         grown = outbox.size_bytes - self._size_bytes >= max(self._size_bytes, GROWTH_BYTES_MIN)
         if epochs == self._epochs and not grown:
             return
@@ -108,10 +114,10 @@ class Snapshots:
         declared = outbox.declared
         assert declared is not None
         async with self._log.follow([self._route]) as follower:
-            values = await load_values(runtime, self._log, follower)
+            values = await load_values(self._refusals, self._log, follower)
         if follower.entry_seq:
             own = follower.position.sources.get(
-                self._route.addr.tag + runtime.graph.producer + runtime.graph.incarnation
+                self._route.addr.tag + me.graph.producer + me.graph.incarnation
             )
             self._size_bytes = await self._queue(values.snapshot(), values.token, own.last if own else 0)
             await self._confirmed()

@@ -15,7 +15,8 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.core.flow.notes import RemoteReader
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.live import Bridge
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.node_queries import DURABLE_POSITION, AskPosition
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
@@ -41,7 +42,8 @@ class ReaderWindow:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
         scope: Scope,
         requester: Requester,
         find: Callable[[], Awaitable[Identity | None]],
@@ -49,7 +51,8 @@ class ReaderWindow:
         reader: str,
         capacity: int,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
         self._requester = requester
         self._share = share
         self._find = find
@@ -58,7 +61,7 @@ class ReaderWindow:
         self._scope = scope
         self._job: asyncio.Task[object] | None = None
         self._waits = 0
-        graph = runtime.graph
+        graph = me.graph
         flow = FlowPolicy("propagate", overflow="block")
         # The tap only holds the credit. It has the events after the number `_taken`.
         self._tap, self._taken = between_turns(
@@ -87,7 +90,7 @@ class ReaderWindow:
 
     async def _run(self) -> None:
         """Return credit, until the reader has everything."""
-        now = self._runtime.loop.time
+        now = self._scope.loop.time
         pause = BUSY_S
         asked = moved = now()
         while True:
@@ -106,11 +109,10 @@ class ReaderWindow:
 
     async def _position(self, *, probe: bool) -> int:
         """Return the last event that no longer needs credit."""
-        runtime = self._runtime
         route = self._share.route
         answer = None
-        identity = runtime.directory.by_name(self._reader, runtime.book.policy.revoked)
-        asked = AskPosition(route.address, runtime.graph.incarnation)
+        identity = self._trust.directory.by_name(self._reader, self._trust.book.policy.revoked)
+        asked = AskPosition(route.address, self._me.graph.incarnation)
         try:
             if identity := identity or await self._find():
                 answer = await self._requester.ask(identity, DURABLE_POSITION, asked)

@@ -14,7 +14,7 @@ from typing import Any, Final
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.entry import Batch, Envelope
 from meshfold.mesh.store.log import DurableLog
@@ -44,7 +44,7 @@ class RouteWriter:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
         scope: Scope,
         log: DurableLog,
         committer: Committer,
@@ -54,7 +54,7 @@ class RouteWriter:
         *,
         in_cut: bool = False,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
         self._scope = scope
         self._log = log
         self._committer = committer
@@ -68,7 +68,7 @@ class RouteWriter:
         self.sender = Sender(
             log,
             route,
-            runtime.identity.tag,
+            me.identity.tag,
             self.outbox,
             lambda: log.declare(route, options.contract, options.retention, options.token),
         )
@@ -79,7 +79,7 @@ class RouteWriter:
 
     def add(self, frames: list[bytes], events: int = 0) -> None:
         """Queue the frames of a batch for the disk and the broker."""
-        self.staged.append(self.outbox.add(frames, events, self._runtime.clock.now_ms()))
+        self.staged.append(self.outbox.add(frames, events, self._me.clock.now_ms()))
         self.events += events
         self._committer.wake()
 
@@ -112,16 +112,16 @@ class RouteWriter:
         self._scope.spawn("confirming", self._maintain(each_round))
 
     async def _maintain(self, each_round: Callable[[], Awaitable[object]] | None) -> None:
-        runtime = self._runtime
+        me = self._me
         outbox = self.outbox
-        grants = set(runtime.grants)
+        grants = set(me.grants)
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(IDLE_S):
                     await outbox.until(lambda: outbox.confirmed < outbox.last)
             await asyncio.sleep(CONFIRM_S)
-            if grants != runtime.grants.keys():
-                grants = set(runtime.grants)
+            if grants != me.grants.keys():
+                grants = set(me.grants)
                 self.sender.verify_soon()
             if each_round is not None:
                 await each_round()
@@ -136,7 +136,7 @@ class RouteWriter:
 
     async def _tidy(self) -> None:
         if self._options.contract != "latest":
-            await self.outbox.evict(self._options.retention, self._runtime.clock.now_ms())
+            await self.outbox.evict(self._options.retention, self._me.clock.now_ms())
         await self.outbox.save()
 
     @property

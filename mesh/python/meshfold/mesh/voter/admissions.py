@@ -11,10 +11,13 @@ import msgspec
 
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.member.authorization import require_admin
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named
 from meshfold.mesh.member.enrolment.join_server import JoinServer
 from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.members import (
     INVITE_LIST,
@@ -42,13 +45,17 @@ class Admissions:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        refusals: Refusals,
         voter_client: VoterClient,
         handlers: Handlers,
         control: Control,
         grants: GrantHandlers,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
         self._voter_client = voter_client
         self._control = control
         self._grants = grants
@@ -56,12 +63,12 @@ class Admissions:
         self.invites = InviteLog(control.log, control.authority)
         self.server = JoinServer(
             control.authority,
-            runtime.transport,
-            runtime.subjects,
-            runtime.clock,
-            url=runtime.context.url,
+            connection.transport,
+            connection.subjects,
+            me.clock,
+            url=me.context.url,
             registry=self,
-            reject=runtime.refusals.reject,
+            reject=refusals.reject,
         )
         handlers.serve(INVITE_PUT, self.put)
         handlers.serve(INVITE_LIST, self.listing)
@@ -78,7 +85,7 @@ class Admissions:
         invite = withdrawn = self._files.find_withdrawn(token_id)
         if invite is None and not self.invites.knows(token_id):
             invite = self._files.find(token_id)
-        if invite is not None and invite.token.expires_ms + KEPT_MS >= self._runtime.clock.now_ms():
+        if invite is not None and invite.token.expires_ms + KEPT_MS >= self._me.clock.now_ms():
             if withdrawn is not None:
                 invite.admissions.clear()
             request = PutInvite(msgspec.msgpack.encode(invite), withdrawn=withdrawn is not None)
@@ -103,9 +110,9 @@ class Admissions:
     async def register(self, identity: Identity, grants: list[Grant]) -> None:
         """Record an admitted node and its grants, unless that was done."""
         members = self._control.members
-        if members.by_name(identity.name) is None and not self._runtime.is_retired(identity):
+        if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
             await self._grants.note_renewable(grants)
-            await members.note(self._runtime.directory.admit(identity.raw))
+            await members.note(self._trust.directory.admit(identity.raw))
 
     def check_name(self, name: str, node_pub: bytes) -> None:
         """Raise `ConfigError` if another member has the name."""
@@ -113,12 +120,12 @@ class Admissions:
 
     def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
         """Return the identity records of the voters, and their list."""
-        return tuple(voter.raw for voter in self._runtime.voters), self._runtime.known_voters.state()
+        return tuple(voter.raw for voter in self._trust.voters), self._trust.known_voters.state()
 
     async def put(self, sender: Identity, request: PutInvite) -> Nothing:
         """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""
-        if sender.tag not in self._runtime.known_voters.replicas:
-            require_admin(self._runtime.book, sender, "invite nodes")
+        if sender.tag not in self._trust.known_voters.replicas:
+            require_admin(self._trust.book, sender, "invite nodes")
         invite = msgspec.msgpack.decode(request.invite, type=Invite)
         if request.withdrawn:
             await self.invites.withdraw(invite)
@@ -131,19 +138,19 @@ class Admissions:
         """Return if an invite comes from a voter or its folder. An administrator without an issuer may not make tokens."""
         expected = self._files.proof(request.invite)
         if not hmac.compare_digest(request.proof, expected):
-            self._runtime.require_voter(sender)
+            self._trust.require_voter(sender)
 
     async def listing(self, sender: Identity, request: Nothing) -> InviteList:
         """Answer `invite_ls`: the tokens, without their secrets."""
-        require_admin(self._runtime.book, sender, "list tokens")
-        return InviteList([describe(invite, self._runtime.clock.now_ms()) for invite in self.invites.all()])
+        require_admin(self._trust.book, sender, "list tokens")
+        return InviteList([describe(invite, self._me.clock.now_ms()) for invite in self.invites.all()])
 
     async def withdraw(self, sender: Identity, request: WithdrawInvite) -> InviteRow:
         """Answer `invite_withdraw`: withdraw the token whose id begins so.
 
         :raises ConfigError: if no token matches, or several do
         """
-        require_admin(self._runtime.book, sender, "withdraw tokens")
+        require_admin(self._trust.book, sender, "withdraw tokens")
         invite = named(self.invites.all(), request.id)
         await self.invites.withdraw(invite)
-        return describe(invite, self._runtime.clock.now_ms())
+        return describe(invite, self._me.clock.now_ms())

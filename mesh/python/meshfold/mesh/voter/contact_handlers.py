@@ -16,7 +16,8 @@ from meshfold.mesh.member.authorization import grants_about, require_action
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.member_list import Entry
 from meshfold.mesh.member.route_claims import USES, RouteUse, parse_address
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.contacts import CONTACTS, Contact, ContactPage, FindContacts
 from meshfold.mesh.protocol.discovery import (
     ALIVE,
@@ -32,7 +33,7 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.voter.expected_members import ExpectedMembers
 from meshfold.mesh.voter.member_publisher import MemberPublisher
 from meshfold.mesh.voter.member_registry import MemberRegistry
-from meshfold.security import Identity
+from meshfold.security import Identity, Opener
 
 __all__ = ("ContactHandlers",)
 
@@ -47,34 +48,38 @@ class ContactHandlers:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
         responder: Responder,
         bridges: Bridges,
         members: MemberRegistry,
         expected: ExpectedMembers,
         clock_check: ClockCheck,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._opener = opener
         self._bridges = bridges
         self._members = members
         self._expected = expected
         self._clock_check = clock_check
-        self._publisher = MemberPublisher(runtime, self._entries)
-        self._warm_ms = runtime.clock.mono_ms() + int(WARM_UP_S * 1000)
+        self._publisher = MemberPublisher(me.context, me.keys, self._entries)
+        self._warm_ms = me.clock.mono_ms() + int(WARM_UP_S * 1000)
         responder.serve(CONTACTS, self.contacts)
         responder.serve(ALIVE, self.alive)
         responder.serve(FIND_MEMBER, self.find)
 
     def _living(self) -> list[Identity]:
         """Every living node, this one first."""
-        return [self._runtime.identity, *self._runtime.directory.present()]
+        return [self._me.identity, *self._trust.directory.present()]
 
     def _concerned(self, owns: set[str], uses: set[str]) -> dict[bytes, list[RouteUse]]:
         """The living users of some routes and the owners of others, with these routes. The form of an owner is empty."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         ours = [use for use in self._bridges.uses() if use.address in owns]
         ours += [RouteUse("", address) for address in uses if address in self._bridges.outgoing]
-        concerned = {self._runtime.identity.tag: ours} if ours else {}
+        concerned = {self._me.identity.tag: ours} if ours else {}
         for address in uses:
             for tag in directory.owners(address):
                 concerned.setdefault(tag, []).append(RouteUse("", address))
@@ -88,16 +93,16 @@ class ContactHandlers:
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
-        runtime = self._runtime
-        owns = runtime.claims.owned(sender, query.owns)
-        uses = runtime.claims.used(sender, query.uses)
+        trust = self._trust
+        owns = trust.claims.owned(sender, query.owns)
+        uses = trust.claims.used(sender, query.uses)
         complete = len(owns) == len(query.owns) and len(uses) == len(query.uses)
         concerned = self._concerned(set(owns), {use.address for use in uses})
         rows: list[Contact] = []
         size = 0
         last = b""
         for tag in sorted(tag for tag in concerned if tag > query.after and tag != sender.tag):
-            if (identity := runtime.directory.lookup(tag)) is None:
+            if (identity := trust.directory.lookup(tag)) is None:
                 continue
             rows.append(self._contact(identity, concerned[tag]))
             size += len(encode(rows[-1]))
@@ -110,7 +115,7 @@ class ContactHandlers:
         addresses = [parse_address(use.address) for use in routes]
         return Contact(
             identity.raw,
-            grants=grants_about(self._runtime.book.grants_of(identity.tag), addresses),
+            grants=grants_about(self._trust.book.grants_of(identity.tag), addresses),
             owns=sorted(use.address for use in routes if not use.form),
             uses=[str(use) for use in routes if use.form],
         )
@@ -143,9 +148,8 @@ class ContactHandlers:
         )
 
     def _require_grant(self, sender: Identity) -> None:
-        runtime = self._runtime
-        if not runtime.is_ours(sender) and not runtime.book.grants_of(sender.tag):
-            require_action(runtime.book, sender, Action.META_READ, "see who is here")
+        if not self._me.is_ours(sender) and not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "see who is here")
 
     def _entries(self) -> dict[str, Entry]:
         living = {node.tag.hex(): Entry("alive", identity=node.raw) for node in self._living()}
@@ -159,17 +163,17 @@ class ContactHandlers:
         return [node.name for node in self._silent()]
 
     def _silent(self) -> list[Identity]:
-        runtime = self._runtime
-        fenced = self._runtime.opener.starts.fenced
+        trust = self._trust
+        fenced = self._opener.starts.fenced
         heard = [
-            runtime.directory.lookup(bytes.fromhex(member.id))
-            for member in runtime.directory.members()
+            trust.directory.lookup(bytes.fromhex(member.id))
+            for member in trust.directory.members()
             if not member.alive and not member.left
         ]
         return [
             node
             for node in (*heard, *self._expected.unheard())
-            if node is not None and not runtime.is_retired(node)
+            if node is not None and not trust.is_retired(node)
             if not self._clock_check.answered(node.tag) and node.tag not in fenced
         ]
 
@@ -182,4 +186,4 @@ class ContactHandlers:
 
     async def _warm_up(self) -> None:
         """Return when every living node has had time for a heartbeat since this voter started."""
-        await asyncio.sleep(max(0.0, (self._warm_ms - self._runtime.clock.mono_ms()) / 1000))
+        await asyncio.sleep(max(0.0, (self._warm_ms - self._me.clock.mono_ms()) / 1000))

@@ -14,12 +14,16 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import ConfigError, NoQuorum, NotLeader, WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action, require_admin
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT
 from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
-from meshfold.mesh.protocol.subjects import GROUP
+from meshfold.mesh.protocol.subjects import GROUP, Subjects
 from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
@@ -46,23 +50,26 @@ class Control:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        subjects: Subjects,
         authority: AuthorityFolder,
         responder: Responder,
         log: RaftLog,
         signing: PolicySigning,
         policy_store: PolicyStore,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
         self.log = log
         self.policy_store = policy_store
-        self.members = MemberRegistry(runtime, log, lambda: policy_store.record.revoked)
-        self.log_handlers = LogHandlers(runtime, responder, log)
-        elections = Elections(log, runtime.clock.physical, may_answer=log.may_answer)
-        self._elections = ElectionHandlers(runtime, responder, elections)
-        RosterHandlers(runtime, responder, elections)
+        self.members = MemberRegistry(me.clock, trust.known_voters, log, lambda: policy_store.record.revoked)
+        self.log_handlers = LogHandlers(trust, responder, log)
+        elections = Elections(log, me.clock.physical, may_answer=log.may_answer)
+        self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
+        RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority
-        self.renewal = CredentialRenewal(runtime, log, authority)
+        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority)
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)
@@ -71,7 +78,11 @@ class Control:
     @classmethod
     async def open(
         cls,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
         scope: Scope,
         requester: Requester,
         responder: Responder,
@@ -85,31 +96,35 @@ class Control:
         :raises ConfigError: if another process uses the log, or this identity has voted and its log is gone
         :raises TransportClosed: if the transport was closed
         """
-        state_dir = runtime.context.state_dir
-        authority = AuthorityFolder.open(runtime.context.authority_dir or state_dir / "authority")
+        state_dir = me.context.state_dir
+        authority = AuthorityFolder.open(me.context.authority_dir or state_dir / "authority")
         grace_ms = authority.first_grace_ms()
-        raft = RaftTransport(GROUP, runtime, scope.child("raft"), requester)
-        group = await asyncio.to_thread(open_group, runtime, raft)
+        raft = RaftTransport(GROUP, me, trust, sealing, connection, refusals, scope.child("raft"), requester)
+        group = await asyncio.to_thread(open_group, me, trust, raft)
         scope.defer(group.close)
-        folder = group_folder(state_dir, runtime.identity)
+        folder = group_folder(state_dir, me.identity)
         path = folder / "keys"
         store = KeyStore.load(path) if path.exists() else KeyStore.empty(path)
-        tree = KeyTree(runtime.context.cluster, store)
+        tree = KeyTree(me.context.cluster, store)
         shared = SharedKeys(store, group)
-        signing = PolicySigning(runtime, scope, requester, responder, group, tree, shared, folder / "signed")
-        policy_store = PolicyStore(runtime, policy_sync, group, tree, shared, signing, grace_ms)
-        control = cls(runtime, authority, responder, group, signing, policy_store)
+        signing = PolicySigning(
+            me, trust, scope, requester, responder, group, tree, shared, folder / "signed"
+        )
+        policy_store = PolicyStore(
+            me, trust, sealing.sealer, connection, policy_sync, group, tree, shared, signing, grace_ms
+        )
+        control = cls(me, trust, connection.subjects, authority, responder, group, signing, policy_store)
         control.allow_replicas()
         await raft.listen(group)
         group.start()
-        if len(runtime.known_voters.replicas) == 1 and group.has_members([raft_id(runtime.identity.tag)]):
+        if len(trust.known_voters.replicas) == 1 and group.has_members([raft_id(me.identity.tag)]):
             # Nobody has to be waited for, so the policy is in force before the first query.
             await policy_store.lead()
         return control
 
     def allow_replicas(self) -> None:
         """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
-        self.log.allow([raft_id(tag) for tag in self._runtime.known_voters.replicas])
+        self.log.allow([raft_id(tag) for tag in self._trust.known_voters.replicas])
 
     @property
     def leads(self) -> bool:
@@ -133,7 +148,7 @@ class Control:
 
     async def raft_channel(self, sender: Identity, request: Nothing) -> Nothing:
         """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""
-        self._runtime.require_voter(sender)
+        self._trust.require_voter(sender)
         return NOTHING
 
     async def group_leader(self, sender: Identity, request: GroupName) -> GroupRow:
@@ -143,8 +158,8 @@ class Control:
         """
         if request.name != GROUP:
             return election_row(request.name, await self._elections.current(sender, request))
-        if not self._runtime.book.grants_of(sender.tag):
-            require_action(self._runtime.book, sender, Action.META_READ, "see who leads")
+        if not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "see who leads")
         # Only the leader can read the log, so the read proves that this voter still leads.
         await self.log.get("policy")
         return msgspec.convert(self.status(), GroupRow)
@@ -158,13 +173,13 @@ class Control:
         """
         if request.name != GROUP:
             return election_row(request.name, await self._elections.step_down(sender, request.name))
-        require_admin(self._runtime.book, sender, "make a voter step down")
-        if len(self._runtime.voters) > 1:
+        require_admin(self._trust.book, sender, "make a voter step down")
+        if len(self._trust.voters) > 1:
             before = msgspec.convert(self.status(), GroupRow)
             await self._hand_over()
             return before
         raise WiringError(
-            f"{GROUP} has one voter, {self._runtime.identity.name}: nobody could take over",
+            f"{GROUP} has one voter, {self._me.identity.name}: nobody could take over",
             fix="name an election; `meshfold status` lists them",
             item=GROUP,
         )
@@ -174,12 +189,12 @@ class Control:
 
         The order begins after this voter, so that repeated calls reach every voter.
         """
-        runtime = self._runtime
-        own = next((at for at, other in enumerate(runtime.voters) if runtime.is_ours(other)), 0)
+        trust = self._trust
+        own = next((at for at, other in enumerate(trust.voters) if self._me.is_ours(other)), 0)
         others = [
-            other for other in (*runtime.voters[own:], *runtime.voters[:own]) if not runtime.is_ours(other)
+            other for other in (*trust.voters[own:], *trust.voters[:own]) if not self._me.is_ours(other)
         ]
-        others.sort(key=lambda other: not runtime.directory.alive(other.tag))
+        others.sort(key=lambda other: not trust.directory.alive(other.tag))
         for voter in others:
             try:
                 await self.log.transfer(raft_id(voter.tag))

@@ -16,6 +16,8 @@ from typing import Final
 from meshfold.consensus import RaftLog
 from meshfold.core import escape_token
 from meshfold.core.errors import FrameRejected
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment import AuthorityFolder, capabilities_for
 from meshfold.mesh.member.enrolment.local_enrolment import (
     GRANT_MS,
@@ -24,7 +26,8 @@ from meshfold.mesh.member.enrolment.local_enrolment import (
     narrow_login,
     sign_login,
 )
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.security import Grant, Identity
 
 __all__ = (
@@ -92,8 +95,19 @@ def is_default(grant: Grant, member: Identity) -> bool:
 class CredentialRenewal:
     """Renews credentials at one voter."""
 
-    def __init__(self, runtime: Runtime, log: RaftLog, authority: AuthorityFolder) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        context: Context,
+        clock: HybridClock,
+        trust: MeshTrust,
+        subjects: Subjects,
+        log: RaftLog,
+        authority: AuthorityFolder,
+    ) -> None:
+        self._context = context
+        self._clock = clock
+        self._trust = trust
+        self._subjects = subjects
         self._log = log
         self._authority = authority
 
@@ -103,7 +117,7 @@ class CredentialRenewal:
         Expired ones are included: a node that was away for longer than its grants were valid gets them again.
         """
         matching = []
-        revoked = self._runtime.book.policy.revoked
+        revoked = self._trust.book.policy.revoked
         for key in self._log.state.snapshot(RENEWABLE):
             saved = self._log.state.values.get(f"{GRANTS}{key.removeprefix(RENEWABLE)}")
             # Avoids parsing most of the grants of others.
@@ -119,7 +133,7 @@ class CredentialRenewal:
         return (
             RENEWABLE + name in self._log.state.values
             or is_default(grant, member)
-            or name in _local_grant(self._runtime.context.state_dir / "nodes", member)
+            or name in _local_grant(self._context.state_dir / "nodes", member)
         )
 
     def renew(self, member: Identity, valid: list[Grant], grace_ms: int, *, login: bool) -> Renewed:
@@ -128,15 +142,16 @@ class CredentialRenewal:
         :param valid: its grants that are neither revoked nor expired
         :param login: whether it needs a login, too
         """
-        runtime = self._runtime
         authority = self._authority
-        known = self._runtime.known_voters
-        now_ms = runtime.clock.now_ms()
+        known = self._trust.known_voters
+        now_ms = self._clock.now_ms()
         identity = b""
         narrow = ""
-        subjects = runtime.subjects
+        subjects = self._subjects
         voters = known.replica_records()
-        if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not runtime.is_retired(member):
+        if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not self._trust.is_retired(
+            member
+        ):
             member = _renew_identity(authority, member, now_ms)
             identity = member.raw
             narrow = narrow_login(authority, member, subjects, ())

@@ -10,7 +10,8 @@ from meshfold.consensus import Busy, Elections, Holder, Leadership, check_lease,
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action, require_admin
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import TaskName, require_work
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.elections import (
@@ -31,7 +32,7 @@ from meshfold.mesh.protocol.elections import (
 )
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.security import Identity
+from meshfold.security import Identity, NodeKeys
 from meshfold.security.leadership import sign_leadership
 
 __all__ = ("ElectionHandlers", "election_row")
@@ -46,9 +47,13 @@ def _leader(leadership: Leadership | None) -> Leader:
 class ElectionHandlers:
     """Answers candidates. This voter's key signs the tokens of the winners."""
 
-    def __init__(self, runtime: Runtime, responder: Responder, elections: Elections) -> None:
-        self._runtime = runtime
-        self._book = runtime.book
+    def __init__(
+        self, context: Context, keys: NodeKeys, trust: MeshTrust, responder: Responder, elections: Elections
+    ) -> None:
+        self._context = context
+        self._keys = keys
+        self._trust = trust
+        self._book = trust.book
         self._elections = elections
         responder.serve(ELECTION_CAMPAIGN, self.campaign)
         responder.serve(ELECTION_KEEP, self.keep)
@@ -83,10 +88,7 @@ class ElectionHandlers:
         if isinstance(outcome, Busy):
             return CampaignResult(leader=outcome.leader, retry_ms=outcome.retry_ms)
         timing = self._elections.timing.lasting(holder.lease_ms)
-        runtime = self._runtime
-        proof = sign_leadership(
-            runtime.keys, runtime.context.cluster, sender.tag, request.name, outcome.number
-        )
+        proof = sign_leadership(self._keys, self._context.cluster, sender.tag, request.name, outcome.number)
         return CampaignResult(
             WonLease(outcome.number, proof, timing.lease_ms, timing.keep_alive_ms, timing.election_ms)
         )
@@ -94,7 +96,7 @@ class ElectionHandlers:
     async def keep(self, sender: Identity, request: HeldLease) -> Nothing:
         """Answer `election_keep`: extend a lease. The grant is checked again, because it may have been revoked."""
         self._require_lead(sender, request.name)
-        if request.signer and request.signer not in self._runtime.known_voters.replicas:
+        if request.signer and request.signer not in self._trust.known_voters.replicas:
             # Nobody accepts the token of a removed voter. The lease ends, and the next one has a valid token.
             await self._elections.resign(request.name, sender.tag.hex(), request.token)
         await self._elections.keep_alive(request.name, sender.tag.hex(), request.token)

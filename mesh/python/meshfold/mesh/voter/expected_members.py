@@ -10,7 +10,8 @@ from typing import Final
 
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
 from meshfold.security import Identity
@@ -25,22 +26,22 @@ RETURN_S: Final = 2 * HEARTBEAT_S
 class ExpectedMembers:
     """The expected members, as one voter has them."""
 
-    def __init__(self, runtime: Runtime, control: Control) -> None:
-        self._runtime = runtime
+    def __init__(self, me: ThisNode, trust: MeshTrust, control: Control) -> None:
+        self._me = me
+        self._trust = trust
         self._control = control
-        self._started_ms = runtime.clock.mono_ms()
+        self._started_ms = me.clock.mono_ms()
 
     @property
     def listened_s(self) -> float:
         """For how long this voter has received heartbeats."""
-        return (self._runtime.clock.mono_ms() - self._started_ms) / 1000
+        return (self._me.clock.mono_ms() - self._started_ms) / 1000
 
     def unheard(self) -> list[Identity]:
         """Return those that this voter has not heard since it started."""
         if self.listened_s < RETURN_S:
             return []
-        runtime = self._runtime
-        tags = self._tags().difference(runtime.directory.tags(), (runtime.identity.tag,))
+        tags = self._tags().difference(self._trust.directory.tags(), (self._me.identity.tag,))
         return sorted(self._members(tags), key=lambda node: node.name)
 
     async def record(self) -> None:
@@ -48,12 +49,11 @@ class ExpectedMembers:
 
         :raises NotLeader, NoQuorum: if it could not be logged
         """
-        runtime = self._runtime
         log = self._control.log
         # A local mesh ends with its server, so nobody hears its last nodes stop.
-        if not self._control.leads or runtime.context.embedded:
+        if not self._control.leads or self._me.context.embedded:
             return
-        directory = runtime.directory
+        directory = self._trust.directory
         recorded = self._tags()
         present = {node.tag for node in directory.present() if not node.name.startswith(OPERATOR)}
         silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
@@ -70,5 +70,5 @@ class ExpectedMembers:
         """Yield the identities of those that are still members."""
         for tag in tags:
             saved = self._control.log.state.values.get(MEMBERS + tag.hex())
-            if saved is not None and not self._runtime.is_retired(identity := Identity.parse(saved.value)):
+            if saved is not None and not self._trust.is_retired(identity := Identity.parse(saved.value)):
                 yield identity

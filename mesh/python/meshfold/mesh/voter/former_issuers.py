@@ -12,8 +12,9 @@ import json
 from typing import Final
 
 from meshfold.consensus import RaftLog
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment.local_enrolment import operator_of
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_revoked, logged_grant
 from meshfold.mesh.voter.policy_store import NEXT_KEY
@@ -47,13 +48,17 @@ class FormerIssuers:
     :param revoking: held while a grant is revoked
     """
 
-    def __init__(self, runtime: Runtime, control: Control, revoking: asyncio.Lock) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, clock: HybridClock, known_voters: KnownVoters, control: Control, revoking: asyncio.Lock
+    ) -> None:
+        self._clock = clock
+        self._known_voters = known_voters
+        self._loop = asyncio.get_running_loop()
         self._control = control
         self._revoking = revoking
         #: for each former issuer, the seconds in which its nodes could fetch new credentials
         self._served_s: dict[str, float] = {}
-        self._checked_s = runtime.loop.time()
+        self._checked_s = self._loop.time()
 
     async def copy_grants(self, issuer: IssuerCertificate) -> None:
         """Sign the grants of an issuer again, except for that of the operator at its voter. Idempotent."""
@@ -71,7 +76,7 @@ class FormerIssuers:
     async def _copy(self, grant: Grant) -> None:
         control = self._control
         log = self._control.log
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._clock.now_ms()
         values = log.state.values
         name = grant.hash.hex()
         renewable = RENEWABLE + name in values
@@ -97,7 +102,7 @@ class FormerIssuers:
     def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:
         """Nodes get their copies only from a leader, and only after the removal is finished. Later changes do not delay that."""
         log = self._control.log
-        now_s = self._runtime.loop.time()
+        now_s = self._loop.time()
         step_s = now_s - self._checked_s if log.status().leader is not None else 0.0
         counted = {name: seconds + step_s for name, seconds in self._served_s.items()}
         self._checked_s = now_s
@@ -109,7 +114,7 @@ class FormerIssuers:
 
     async def revoke_due(self) -> None:
         """Revoke the issuers whose time is over, if this voter leads. Call it regularly at every voter."""
-        known = self._runtime.known_voters
+        known = self._known_voters
         store = self._control.policy_store
         log = self._control.log
         former = known.former_issuers()

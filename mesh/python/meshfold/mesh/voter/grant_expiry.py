@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import all_of
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.credential_renewal import (
@@ -60,7 +61,8 @@ class GrantExpiry:
 
     def __init__(
         self,
-        runtime: Runtime,
+        clock: HybridClock,
+        known_voters: KnownVoters,
         control: Control,
         clock_check: ClockCheck,
         logins: LoginRevoker,
@@ -68,7 +70,8 @@ class GrantExpiry:
         notify: Callable[[bytes], Awaitable[None]],
         check_consumers: Callable[[], None],
     ) -> None:
-        self._runtime = runtime
+        self._clock = clock
+        self._known_voters = known_voters
         self._control = control
         self._log = control.log
         self._store = control.policy_store
@@ -88,7 +91,7 @@ class GrantExpiry:
             if not self._control.leads:
                 return
             self._read_ends()
-            now_ms = self._runtime.clock.now_ms()
+            now_ms = self._clock.now_ms()
             if not self._expired(now_ms) and not self._ended_early(now_ms):
                 return
             now_ms = await self._agreed_now_ms()
@@ -127,7 +130,7 @@ class GrantExpiry:
                 name = key.removeprefix(GRANTS)
                 self._expires_ms[name] = known.get(name) or logged_grant(saved.value).not_after_ms
         # Another leader has finished these, or the clock was set back.
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._clock.now_ms()
         self._keyless = {
             name
             for name in self._keyless & self._expires_ms.keys()
@@ -156,10 +159,10 @@ class GrantExpiry:
     async def _agreed_now_ms(self) -> int:
         """The time, by the clocks of the other voters if ours is ahead. Members are not asked, because they could delay an end."""
         ahead_ms = 0
-        if len(self._runtime.voters) > 1:
+        if len(self._known_voters.voters) > 1:
             await self._clock_check.compare()
             ahead_ms = max(0, self._clock_check.offset_ms or 0)
-        return self._runtime.clock.now_ms() - ahead_ms
+        return self._clock.now_ms() - ahead_ms
 
     def _losses(self, expired: Sequence[Grant], now_ms: int) -> list[_Loss]:
         revoked = self._store.record.revoked
@@ -210,14 +213,14 @@ class GrantExpiry:
 
     def _began_after(self, since_ms: int, last_keys_ms: int) -> bool:
         """Whether a key is newer than the last keys of a holder. One with a date in the future is not known to be."""
-        return last_keys_ms <= since_ms <= self._runtime.clock.now_ms() + ANNOUNCED_MS_MAX
+        return last_keys_ms <= since_ms <= self._clock.now_ms() + ANNOUNCED_MS_MAX
 
     async def _end_logins(self, losses: Sequence[_Loss]) -> None:
         """Have the broker refuse the logins that were signed while the grants were valid."""
         until_s: dict[Identity, int] = {}
         for loss in losses:
             # Voters sign their own logins.
-            if loss.holder is not None and loss.holder.tag not in self._runtime.known_voters.replicas:
+            if loss.holder is not None and loss.holder.tag not in self._known_voters.replicas:
                 last_login_s = (loss.grant.not_after_ms + SKEW_MS) // 1000 + 1
                 until_s[loss.holder] = max(until_s.get(loss.holder, 0), last_login_s)
         if until_s:

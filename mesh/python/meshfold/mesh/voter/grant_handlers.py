@@ -29,7 +29,8 @@ from meshfold.mesh.member.authorization import (
     require_admin,
 )
 from meshfold.mesh.member.enrolment.link_grants import is_link_grant
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.credentials import (
     CHALLENGE,
@@ -70,7 +71,7 @@ from meshfold.mesh.voter.credential_renewal import GRANTS, RENEWABLE, is_default
 from meshfold.mesh.voter.former_issuers import copies_of
 from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.mesh.voter.policy_rules import ENDED_MS
-from meshfold.security import Capability, Challenges, Grant, Identity, Link, tag_of
+from meshfold.security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
 from meshfold.security.identity import SKEW_MS
 from meshfold.security.key_tree import KEYED, path_of
 
@@ -87,14 +88,18 @@ class GrantHandlers:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
         requester: Requester,
         responder: Responder,
         handlers: Handlers,
         control: Control,
     ) -> None:
-        self._runtime = runtime
-        self._book = runtime.book
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._book = trust.book
         self._requester = requester
         self._responder = responder
         self._log = control.log
@@ -103,7 +108,7 @@ class GrantHandlers:
         self._renewal = control.renewal
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
-        self._challenges = Challenges(runtime.context.cluster, runtime.keys.node_pub)
+        self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
         # Every voter answers `challenge`, because a proof of possession is made for one voter.
         responder.serve(CHALLENGE, self.challenge)
         handlers.serve(KEYS, self.keys)
@@ -118,11 +123,11 @@ class GrantHandlers:
 
     async def challenge(self, sender: Identity, request: Nothing) -> Challenge:
         """Answer `challenge`: the challenge that a proof of possession for this voter has to sign."""
-        return Challenge(self._challenges.issue(sender.node_pub, self._runtime.clock.mono_ms()))
+        return Challenge(self._challenges.issue(sender.node_pub, self._me.clock.mono_ms()))
 
     def _check_possession(self, sender: Identity, request: FetchKeys) -> None:
         """Return if the sender proves that it holds the key of its grants."""
-        if self._runtime.is_ours(sender):
+        if self._me.is_ours(sender):
             return
         possession = request.possession or Possession(b"", b"", b"")
         self._challenges.check(
@@ -132,7 +137,7 @@ class GrantHandlers:
             request=request.signed_part(),
             challenge=possession.challenge,
             incarnation=possession.incarnation,
-            now_ms=self._runtime.clock.mono_ms(),
+            now_ms=self._me.clock.mono_ms(),
         )
 
     async def keys(self, sender: Identity, request: FetchKeys) -> MemberKeys:
@@ -142,13 +147,14 @@ class GrantHandlers:
         :raises GrantDenied: if it holds no valid grant, and none is renewed; it gets no key then
         :raises FrameRejected: with reason `pop` if it does not prove that it holds its key
         """
-        runtime = self._runtime
+        me = self._me
+        trust = self._trust
         known = {grant.raw: grant for grant in self._book.grants_of(sender.tag)}
         grants = [known.get(raw) or Grant.parse(raw) for raw in request.grants]
         refused = ""
         for grant in grants:
             try:
-                self._book.show(sender.tag, grant, runtime.clock.now_ms())
+                self._book.show(sender.tag, grant, me.clock.now_ms())
             except FrameRejected as error:
                 refused = str(error)
         # A member without a grant is registered, too: its name is taken from now on.
@@ -157,18 +163,18 @@ class GrantHandlers:
         valid = await self._valid_grants(sender)
         if not valid and not self._renewal.renewable(sender.node_pub):
             raise self._no_grant(sender, grants, refused)
-        sender = runtime.directory.lookup(sender.tag) or sender
+        sender = trust.directory.lookup(sender.tag) or sender
         renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
         if renewed.identity:
-            sender = runtime.directory.admit(renewed.identity)
+            sender = trust.directory.admit(renewed.identity)
         await self.note_renewable(renewed.grants)
         await self._members.note(sender)
         # A grant may have ended while the log was written.
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
             raise GrantExpired(
-                f"the grants of {sender.name} expired, and so did the issuer of {runtime.name}, which would renew them",
-                fix=f"run `meshfold renew` at {runtime.name}, then start {sender.name} again",
+                f"the grants of {sender.name} expired, and so did the issuer of {me.name}, which would renew them",
+                fix=f"run `meshfold renew` at {me.name}, then start {sender.name} again",
                 principal=sender.name,
                 action="",
                 route="",
@@ -176,14 +182,14 @@ class GrantHandlers:
         return MemberKeys(
             packet=self._store.packet_for(sender, valid),
             policy=self._store.record.encode(),
-            voter_state=runtime.known_voters.state().encode(),
+            voter_state=trust.known_voters.state().encode(),
             nonce=request.nonce,
             grants=[grant.raw for grant in valid],
             login=renewed.login,
             # Also without a renewal: the answer with the last one may have been lost.
             identity=sender.raw,
             narrow=renewed.narrow,
-            voters=[(runtime.directory.lookup(voter.tag) or voter).raw for voter in runtime.voters],
+            voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
         )
 
     async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
@@ -191,19 +197,19 @@ class GrantHandlers:
 
         :raises GrantDenied: if one of the two holds no valid grant
         """
-        runtime = self._runtime
+        trust = self._trust
         if not self._book.grants_of(sender.tag):
             raise self._no_grant(sender, [], "")
-        member = runtime.directory.admit(request.identity)
+        member = trust.directory.admit(request.identity)
         if request.wrap:
-            runtime.directory.take_wrap(member.tag, request.wrap)
+            trust.directory.take_wrap(member.tag, request.wrap)
         valid = await self._valid_grants(member)
-        if not valid or member.tag in runtime.opener.starts.fenced:
+        if not valid or member.tag in self._opener.starts.fenced:
             raise self._no_grant(member, [], "")
         return KeyDelivery(
-            packet=self._store.packet_for(runtime.directory.lookup(member.tag) or member, valid),
+            packet=self._store.packet_for(trust.directory.lookup(member.tag) or member, valid),
             policy=self._store.record.encode(),
-            voter_state=runtime.known_voters.state().encode(),
+            voter_state=trust.known_voters.state().encode(),
         )
 
     def _no_grant(self, sender: Identity, grants: list[Grant], refused: str) -> GrantDenied | GrantRevoked:
@@ -225,7 +231,7 @@ class GrantHandlers:
         for grant in logged_grants(self._log, sender.node_pub):
             if grant.leaf.issuer_pub not in self._book.policy.revoked:
                 with contextlib.suppress(FrameRejected):
-                    self._book.add(grant, self._runtime.clock.now_ms())
+                    self._book.add(grant, self._me.clock.now_ms())
         for grant in self._book.grants_of(sender.tag):
             await self._note(grant)
         return self._store.grants_with_keys(sender.tag)
@@ -242,7 +248,7 @@ class GrantHandlers:
         """Write grants that are renewed before they expire. Raises as the log."""
         # The book has all of them before anything is awaited, so that another query does not renew them again.
         for grant in grants:
-            self._book.add(grant, self._runtime.clock.now_ms())
+            self._book.add(grant, self._me.clock.now_ms())
         for grant in grants:
             await self._note(grant)
             await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", b"")
@@ -259,7 +265,7 @@ class GrantHandlers:
 
     async def _delete_expired(self, noted: Mapping[str, Versioned]) -> bool:
         """Delete expired grants, except for revoked ones, which the policy still names. Return whether there were any."""
-        before_ms = self._runtime.clock.now_ms() - ENDED_MS
+        before_ms = self._me.clock.now_ms() - ENDED_MS
         expired = []
         for saved in noted.values():
             grant = Grant.parse(saved.value)
@@ -275,7 +281,7 @@ class GrantHandlers:
         """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
         grant = Grant.parse(request.grant)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
-        self._book.add(grant, self._runtime.clock.now_ms())
+        self._book.add(grant, self._me.clock.now_ms())
         if request.fresh:
             for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
                 await self._store.rotate(path, lead_ms=0)
@@ -291,9 +297,9 @@ class GrantHandlers:
 
     async def notify(self, tag: bytes) -> None:
         """Have a node whose grants have changed fetch them and a new login, if it is alive."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         holder = directory.lookup(tag)
-        if holder is not None and self._runtime.is_ours(holder):
+        if holder is not None and self._me.is_ours(holder):
             await self._responder.answer_self(GRANTED, NOTHING)
         elif holder is not None and directory.alive(tag):
             with contextlib.suppress(MeshfoldError):
@@ -334,11 +340,11 @@ class GrantHandlers:
     def _renewals(self, grant: Grant) -> list[bytes]:
         """Hashes of the grants that replaced this one, or that it replaced. The holder has both for a while."""
         renewable = {other.hash for other in self._renewal.renewable(grant.subject_pub)}
-        holder = self._runtime.directory.lookup(grant.tag)
+        holder = self._trust.directory.lookup(grant.tag)
         default = holder is not None and is_default(grant, holder)
         if not default and grant.hash not in renewable:
             return []
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._me.clock.now_ms()
         return [
             other.hash
             for other in logged_grants(self._log, grant.subject_pub)
@@ -411,7 +417,7 @@ class GrantHandlers:
         )
 
     def _name_of(self, node_pub: bytes) -> str:
-        identity = self._runtime.directory.lookup(tag_of(node_pub))
+        identity = self._trust.directory.lookup(tag_of(node_pub))
         return identity.name if identity is not None else node_pub.hex()[:16]
 
 

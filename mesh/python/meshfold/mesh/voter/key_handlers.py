@@ -21,11 +21,13 @@ from meshfold.core.errors import (
     TransportClosed,
     WiringError,
 )
+from meshfold.core.model.problems import Problems
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.route_claims import parse_address
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.credentials import SHREDDED, ShreddedEpoch
 from meshfold.mesh.protocol.keys import (
@@ -48,7 +50,7 @@ from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.voter.control import Control
-from meshfold.security import Identity
+from meshfold.security import Identity, Opener
 from meshfold.security.capability import check_pattern
 from meshfold.security.key_tree import path_of
 from meshfold.security.policy_keeper import HEARTBEAT_MS
@@ -67,14 +69,20 @@ class KeyHandlers:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        problems: Problems,
         requester: Requester,
         handlers: Handlers,
         control: Control,
         policy_sync: PolicySync,
         clock_check: ClockCheck,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._problems = problems
         self._requester = requester
         self._control = control
         self._store = control.policy_store
@@ -82,7 +90,7 @@ class KeyHandlers:
         self._clock_check = clock_check
         #: the checkpoints that the rotation plan has of each node
         self._counted: dict[bytes, list[Checkpoint]] = {}
-        self._pruned_ms = runtime.clock.mono_ms()
+        self._pruned_ms = me.clock.mono_ms()
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)
         handlers.serve(KEY_SHRED, self.shred)
@@ -112,7 +120,7 @@ class KeyHandlers:
         await self._store.publish()
 
     async def _prune_if_due(self, scope: Scope) -> None:
-        clock = self._runtime.clock
+        clock = self._me.clock
         # With a clock that is ahead, revocations that still hold would seem to have ended.
         if (
             self._control.leads
@@ -125,7 +133,7 @@ class KeyHandlers:
 
     def _count_frames(self) -> None:
         """Add the frame counters of the last heartbeats to the rotation plan."""
-        directory = self._runtime.directory
+        directory = self._trust.directory
         counted = self._counted
         self._counted = {}
         for tag in directory.tags():
@@ -146,11 +154,11 @@ class KeyHandlers:
             await self._store.lead()
             async with self._store.choosing_rotations:
                 root_age_ms = await self._store.root_age_ms()
-                for path in self._store.plan.due(self._runtime.clock.mono_ms(), root_age_ms):
+                for path in self._store.plan.due(self._me.clock.mono_ms(), root_age_ms):
                     await self._rotate_planned(path)
 
     async def _rotate_planned(self, path: tuple[str, ...]) -> None:
-        problems = self._runtime.problems
+        problems = self._problems
         place = ".".join(path) or ">"
         try:
             await self._store.rotate(path)
@@ -159,7 +167,7 @@ class KeyHandlers:
             problems.report(f"epoch {place}", f"{place} not rotated: {error}")
 
     def _require_admin(self, sender: Identity, to: str, pattern: str = ">") -> None:
-        require_admin(self._runtime.book, sender, to, (pattern,))
+        require_admin(self._trust.book, sender, to, (pattern,))
 
     @staticmethod
     def _path(text: str) -> tuple[str, ...]:
@@ -203,7 +211,7 @@ class KeyHandlers:
     async def declare(self, sender: Identity, request: DeclareShreddable) -> Nothing:
         """Answer `key_declare`: the owner of a route makes it shreddable."""
         address = parse_address(request.route)
-        self._runtime.book.require(sender.tag, Action.OWN, address)
+        self._trust.book.require(sender.tag, Action.OWN, address)
         await self._store.declare_shreddable(address)
         return NOTHING
 
@@ -212,25 +220,25 @@ class KeyHandlers:
 
         :raises WiringError: if the route is not shreddable
         """
-        runtime = self._runtime
+        trust = self._trust
         address = parse_address(request.route)
         self._require_admin(sender, "shred keys", address.text)
         record = await self._store.shred(address, request.epoch)
         name = f"{address.text} {request.epoch}"
-        confirmed = [runtime.name] if await self._policy_sync.has_shredded(name) else []
+        confirmed = [self._me.name] if await self._policy_sync.has_shredded(name) else []
         missing: list[str] = []
-        for tag in runtime.book.holders():
-            if tag == runtime.identity.tag or not self._had_keys(tag, address):
+        for tag in trust.book.holders():
+            if tag == self._me.identity.tag or not self._had_keys(tag, address):
                 continue
-            identity = runtime.directory.lookup(tag)
+            identity = trust.directory.lookup(tag)
             done = identity is not None and await self._confirms(identity, name)
-            (confirmed if done else missing).append(runtime.directory.name_of(tag))
+            (confirmed if done else missing).append(trust.directory.name_of(tag))
         shredding = Shredding(address.short, request.epoch, sorted(set(confirmed)), sorted(set(missing)))
         return SignedChange(shredding, record.encode())
 
     async def _confirms(self, grantee: Identity, name: str) -> bool:
         """Ask a grantee until it has erased an epoch. The policy may still be on its way."""
-        if not self._runtime.directory.alive(grantee.tag):
+        if not self._trust.directory.alive(grantee.tag):
             return False
         for _ in range(CONFIRM_TRIES):
             try:
@@ -244,7 +252,7 @@ class KeyHandlers:
 
     def _had_keys(self, tag: bytes, address: Address) -> bool:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
-        return any(self._runtime.book.probe(tag, action, address).allowed for action in actions)
+        return any(self._trust.book.probe(tag, action, address).allowed for action in actions)
 
     async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopy]:
         """Answer `node_decide`: accept one incarnation of a node of which two copies were seen."""
@@ -258,7 +266,7 @@ class KeyHandlers:
                 "an incarnation has 16 hex digits", fix="`meshfold status` shows them", item="incarnation"
             )
         incarnation = bytes.fromhex(request.incarnation)
-        refused = self._runtime.opener.starts.rival(identity.tag, incarnation)
+        refused = self._opener.starts.rival(identity.tag, incarnation)
         if refused is None:
             raise WiringError(
                 f"{incarnation.hex()} is not one of two copies of {name}",

@@ -21,7 +21,7 @@ from meshfold.core.model.arguments import check_size
 from meshfold.core.model.registry import Action
 from meshfold.core.ports import Change, Versioned
 from meshfold.mesh.member.authorization import administers
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.control_log import (
     LOG_GET,
@@ -75,9 +75,9 @@ class _Snapshot:
 class LogHandlers:
     """Answers queries about the log of this voter."""
 
-    def __init__(self, runtime: Runtime, responder: Responder, log: RaftLog) -> None:
+    def __init__(self, trust: MeshTrust, responder: Responder, log: RaftLog) -> None:
         self._log = log
-        self._book = runtime.book
+        self._book = trust.book
         self._held: Counter[bytes] = Counter()
         #: by cursor
         self._snapshots: OrderedDict[str, _Snapshot] = OrderedDict()

@@ -20,13 +20,14 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, NotLeader, TransportTimeout
 from meshfold.core.ports import TransportEvent
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.transport import NatsTransport
 from meshfold.mesh.transport.broker import account_update_subject
 from meshfold.mesh.voter.control import Control
-from meshfold.security import Grant, Identity, PolicyRecord
+from meshfold.security import Grant, GrantBook, Identity, PolicyRecord
 from meshfold.security.policy_record import GRACE_MS_MAX
 
 __all__ = ("LoginRevoker",)
@@ -47,8 +48,19 @@ PROBLEM: Final = "logins not revoked at the broker"
 class LoginRevoker:
     """Revokes logins at the servers of the mesh."""
 
-    def __init__(self, runtime: Runtime, control: Control, clock_check: ClockCheck) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        me: ThisNode,
+        directory: Directory,
+        book: GrantBook,
+        transport: NatsTransport,
+        control: Control,
+        clock_check: ClockCheck,
+    ) -> None:
+        self._me = me
+        self._directory = directory
+        self._book = book
+        self._transport = transport
         self._control = control
         self._authority = authority = control.authority
         self._log = control.log
@@ -128,7 +140,7 @@ class LoginRevoker:
                 if self._spared is not None:
                     # The policy goes first, so that a node knows why it is disconnected.
                     await wait_for_event(self._closing, POLICY_S)
-                    await self._runtime.transport.barrier()
+                    await self._transport.barrier()
                     await self._push()
                     if self._spared:
                         await wait_for_event(self._closing, LEAD_S)
@@ -151,9 +163,7 @@ class LoginRevoker:
     ) -> None:
         """Write revoked logins to the authority's folder and to the log. Those of nodes with grants left are spared for now."""
         now_s = int(time.time())
-        with_grants = frozenset(
-            holder.login_pub for holder in until_s if self._runtime.book.grants_of(holder.tag)
-        )
+        with_grants = frozenset(holder.login_pub for holder in until_s if self._book.grants_of(holder.tag))
         self._spared = with_grants | (self._spared or frozenset())
         # With a clock that is ahead, logins that still hold would seem to have expired.
         ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
@@ -178,7 +188,7 @@ class LoginRevoker:
     def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
         """The members that revocations concern: by their key, one of their grants, or a link above it."""
         noted = [Identity.parse(entry.value) for entry in self._log.state.snapshot("member/").values()]
-        members = [self._runtime.directory.lookup(member.tag) or member for member in noted]
+        members = [self._directory.lookup(member.tag) or member for member in noted]
         concerned = {member.tag for member in members if member.node_pub in fresh}
         for saved in self._log.state.snapshot("grant/").values():
             grant = Grant.parse(saved.value)
@@ -186,7 +196,7 @@ class LoginRevoker:
             copied = len(grant.links) == 2 and grant.links[0].subject_pub in fresh and grant.hash not in fresh
             if not copied and any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):
                 concerned.add(grant.tag)
-        concerned.discard(self._runtime.identity.tag)
+        concerned.discard(self._me.identity.tag)
         return [member for member in members if member.tag in concerned]
 
     async def _push(self) -> None:
@@ -196,7 +206,7 @@ class LoginRevoker:
         """
         inbox = f"_MF.issuer-{os.urandom(8).hex()}"
         login = self._authority.system_login(inbox)
-        context = self._runtime.context
+        context = self._me.context
         if login is None or context.login is not None:
             self._pushed = True
             return

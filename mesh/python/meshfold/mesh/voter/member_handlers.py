@@ -12,7 +12,8 @@ from msgspec import structs
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action, require_admin
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.members import (
     MEMBER_LIST,
@@ -39,10 +40,11 @@ class MemberHandlers:
     """
 
     def __init__(
-        self, runtime: Runtime, handlers: Handlers, control: Control, revoking: asyncio.Lock
+        self, me: ThisNode, trust: MeshTrust, handlers: Handlers, control: Control, revoking: asyncio.Lock
     ) -> None:
         self._revoking = revoking
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
         self._control = control
         handlers.serve(MEMBER_LIST, self.members)
         handlers.serve(MEMBER_RETIRE, self.retire)
@@ -50,8 +52,8 @@ class MemberHandlers:
 
     async def members(self, sender: Identity, request: Nothing) -> RecordedMembers:
         """Answer `members`: every member in the log, by name."""
-        if not self._runtime.book.grants_of(sender.tag):
-            require_action(self._runtime.book, sender, Action.META_READ, "list members")
+        if not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
 
@@ -60,9 +62,9 @@ class MemberHandlers:
 
         :raises ConfigError: if no member matches, several do, or it is a voter
         """
-        require_admin(self._runtime.book, sender, "retire a member")
+        require_admin(self._trust.book, sender, "retire a member")
         identity = await self._find(request.node)
-        if identity.tag in self._runtime.known_voters.replicas:
+        if identity.tag in self._trust.known_voters.replicas:
             raise ConfigError(
                 f"{identity.name} is a voter",
                 fix=f"first: meshfold voter remove {identity.name}",
@@ -83,7 +85,7 @@ class MemberHandlers:
 
         :raises ConfigError: if no member matches, several do, or it is not retired
         """
-        require_admin(self._runtime.book, sender, "remove a member")
+        require_admin(self._trust.book, sender, "remove a member")
         identity = await self._find(request.node)
         row = self._row(identity)
         if not row.retired:
@@ -124,16 +126,16 @@ class MemberHandlers:
         return [grant for grant in grants if grant.tag == identity.tag and grant.hash not in revoked]
 
     def _row(self, identity: Identity) -> RecordedMember:
-        runtime = self._runtime
-        own = runtime.is_ours(identity)
-        incarnation = runtime.graph.incarnation if own else runtime.directory.incarnation(identity.tag)
+        trust = self._trust
+        own = self._me.is_ours(identity)
+        incarnation = self._me.graph.incarnation if own else trust.directory.incarnation(identity.tag)
         return RecordedMember(
             name=identity.name,
             id=identity.tag.hex(),
             roles=list(identity.roles),
-            alive=own or runtime.directory.alive(identity.tag),
+            alive=own or trust.directory.alive(identity.tag),
             retired=identity.node_pub in self._control.policy_store.record.revoked,
-            voter=identity.tag in runtime.voters_by_tag,
+            voter=identity.tag in trust.voters_by_tag,
             incarnation=incarnation.hex() if incarnation is not None else None,
             not_after_ms=identity.not_after_ms,
         )

@@ -10,9 +10,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import HEARTBEAT_S
 from meshfold.mesh.member.member_list import WAIT_S, Entry, MemberList
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.security import NodeKeys
 
 __all__ = ("MemberPublisher",)
 
@@ -27,8 +28,10 @@ class MemberPublisher:
     :param members: returns the living and the silent members by hex tag
     """
 
-    def __init__(self, runtime: Runtime, members: Callable[[], dict[str, Entry]]) -> None:
-        self._runtime = runtime
+    def __init__(self, context: Context, keys: NodeKeys, members: Callable[[], dict[str, Entry]]) -> None:
+        self._context = context
+        self._keys = keys
+        self._loop = asyncio.get_running_loop()
         self._members = members
         self._list = MemberList()
         self._updated_s = 0.0
@@ -36,18 +39,18 @@ class MemberPublisher:
 
     def _update(self) -> None:
         self._list.update(self._members())
-        self._updated_s = self._runtime.loop.time()
+        self._updated_s = self._loop.time()
 
     def changes(self, list_id: str, version: int) -> bytes:
         """The signed changes from a version until now."""
         self._update()
-        return self._list.changes(list_id, version).sign(self._runtime.keys, self._runtime.context.cluster)
+        return self._list.changes(list_id, version).sign(self._keys, self._context.cluster)
 
     async def changed(self, subscriber: bytes, list_id: str, version: int) -> None:
         """Return when the list has another version, or after `WAIT_S`."""
         if self._waiting.total() >= WAITING_MAX or self._waiting[subscriber] >= WAITING_EACH_MAX:
             return
-        now = self._runtime.loop.time
+        now = self._loop.time
         own = Counter((subscriber,))
         end_s = now() + WAIT_S
         self._waiting += own

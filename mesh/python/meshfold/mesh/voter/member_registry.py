@@ -11,7 +11,8 @@ from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.security import Identity
 
 __all__ = ("PREFIX", "MemberRegistry")
@@ -27,8 +28,15 @@ class MemberRegistry:
     :param revoked: keys and grants that the policy in force revokes
     """
 
-    def __init__(self, runtime: Runtime, log: RaftLog, revoked: Callable[[], frozenset[bytes]]) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        clock: HybridClock,
+        known_voters: KnownVoters,
+        log: RaftLog,
+        revoked: Callable[[], frozenset[bytes]],
+    ) -> None:
+        self._clock = clock
+        self._known_voters = known_voters
         self._log = log
         self._revoked = revoked
         self._noting = asyncio.Lock()
@@ -42,7 +50,7 @@ class MemberRegistry:
 
     def by_name(self, name: str) -> Identity | None:
         """The member that has a name, as far as this voter has applied the log."""
-        for voter in self._runtime.voters:
+        for voter in self._known_voters.voters:
             if voter.name == name:
                 return voter
         text = name.encode()
@@ -63,7 +71,7 @@ class MemberRegistry:
         return any(entry is not None and entry.value == identity.raw for entry in saved)
 
     def _holds(self, identity: Identity, name: str) -> bool:
-        ended = identity.not_after_ms < self._runtime.clock.now_ms()
+        ended = identity.not_after_ms < self._clock.now_ms()
         return identity.name == name and not ended and identity.node_pub not in self._revoked()
 
     async def note(self, identity: Identity) -> None:

@@ -21,7 +21,8 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import uninterrupted
 from meshfold.core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.policy import (
     KEYS_PAGE_MAX,
     POLICY_SIGN,
@@ -59,7 +60,8 @@ class PolicySigning:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
         scope: Scope,
         requester: Requester,
         responder: Responder,
@@ -68,7 +70,8 @@ class PolicySigning:
         shared: SharedKeys,
         signed: Path,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
         self._requester = requester
         self._log = log
         self._tree = tree
@@ -81,9 +84,8 @@ class PolicySigning:
         responder.serve(VOTER_KEYS, self.answer_keys)
 
     def _others(self) -> list[Identity]:
-        runtime = self._runtime
-        newest = [runtime.directory.lookup(voter.tag) or voter for voter in runtime.voters]
-        return [voter for voter in newest if not runtime.is_ours(voter)]
+        newest = [self._trust.directory.lookup(voter.tag) or voter for voter in self._trust.voters]
+        return [voter for voter in newest if not self._me.is_ours(voter)]
 
     # -- asking --
 
@@ -94,11 +96,11 @@ class PolicySigning:
         """
         noted = self._shared.applied(record.epochs)
         fresh = {name: value for name, value in self._shared.held().items() if noted.get(name) != value}
-        request = SignPolicy(record.encode(), self._runtime.known_voters.state().encode(), fresh)
+        request = SignPolicy(record.encode(), self._trust.known_voters.state().encode(), fresh)
         own = await self._sign(record)
         if own is None:
             return None, self._last_signed.rank
-        voters = len(self._runtime.voters)
+        voters = len(self._trust.voters)
         signatures = [own]
         refusals = list[str]()
         floor = Rank(0, 0)
@@ -161,7 +163,7 @@ class PolicySigning:
         missing = self._shared.missing(wanted)
         if missing:
             raise NoQuorum(
-                f"{self._runtime.identity.name} misses {len(missing)} keys that the voters which answer do not have",
+                f"{self._me.identity.name} misses {len(missing)} keys that the voters which answer do not have",
                 fix="start the voters that are away: a majority of all has every key",
                 group=GROUP,
             )
@@ -190,7 +192,7 @@ class PolicySigning:
 
         :raises GrantDenied: if the sender is not a voter
         """
-        self._runtime.require_voter(sender)
+        self._trust.require_voter(sender)
         return VoterKeys(self._shared.give(request.names))
 
     async def answer_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
@@ -200,8 +202,8 @@ class PolicySigning:
         :raises NotLeader: if it does not lead, as far as this voter knows
         :raises FrameRejected: if the record does not follow our log, or its keys cannot be fetched
         """
-        self._runtime.known_voters.take(VoterState.decode(request.voter_state))
-        self._runtime.require_voter(sender)
+        self._trust.known_voters.take(VoterState.decode(request.voter_state))
+        self._trust.require_voter(sender)
         if self._log.leader != raft_id(sender.tag):
             raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)
         record = PolicyRecord.parse(request.record)
@@ -219,18 +221,17 @@ class PolicySigning:
         saved = self._log.state.values.get("policy")
         if saved is not None:
             return PolicyRecord.parse(saved.value)
-        return PolicyRecord(self._runtime.context.cluster, voters_hash(self._runtime.voters), 0, 0)
+        return PolicyRecord(self._me.context.cluster, voters_hash(self._trust.voters), 0, 0)
 
     def _check_follows(self, known: PolicyRecord, proposed: PolicyRecord) -> None:
         """Return if a proposed record may replace the one that this voter knows.
 
         :raises FrameRejected: with reason `member` or `policy` if it may not
         """
-        runtime = self._runtime
         state = self._log.state
-        if (proposed.cluster, proposed.voters) != (runtime.context.cluster, voters_hash(runtime.voters)):
+        if (proposed.cluster, proposed.voters) != (self._me.context.cluster, voters_hash(self._trust.voters)):
             raise FrameRejected("member", "a record of another set of voters")
-        now_ms = runtime.clock.now_ms()
+        now_ms = self._me.clock.now_ms()
         ended = ended_revocations(known, now_ms, state.snapshot("grant/"), state.snapshot("member/"))
         if known.log_index and not follows(known, proposed, ended):
             raise FrameRejected("policy", "a record that unsays something")
@@ -274,4 +275,4 @@ class PolicySigning:
                 return None
             if record.rank > last.rank:
                 await asyncio.to_thread(last.save, record.rank, digest)
-            return _Signature(*record.sign(self._runtime.keys))
+            return _Signature(*record.sign(self._me.keys))

@@ -16,9 +16,11 @@ from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, NoQuorum, QueueFull, WiringError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Versioned
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.credential_renewal import GRANTS
 from meshfold.mesh.voter.key_rotation import RotationPlan
@@ -32,7 +34,7 @@ from meshfold.mesh.voter.policy_rules import (
 from meshfold.mesh.voter.policy_signing import PolicySigning
 from meshfold.mesh.voter.shared_keys import PREFIX as KEYS_PREFIX
 from meshfold.mesh.voter.shared_keys import SharedKeys
-from meshfold.security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, voters_hash
+from meshfold.security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, Sealer, voters_hash
 from meshfold.security.codec import Reader
 from meshfold.security.epochs import DEPTH, OUTSIDE
 from meshfold.security.key_tree import KEYED, path_of
@@ -68,7 +70,10 @@ class PolicyStore:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealer: Sealer,
+        connection: BrokerConnection,
         policy_sync: PolicySync,
         log: RaftLog,
         tree: KeyTree,
@@ -76,7 +81,10 @@ class PolicyStore:
         signing: PolicySigning,
         grace_ms: int,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._sealer = sealer
+        self._connection = connection
         self._policy_sync = policy_sync
         self._log = log
         self.tree = tree
@@ -89,9 +97,7 @@ class PolicyStore:
         #: the term in which this voter verified that it has every key
         self._verified_term = 0
         self._version = self._voters_version = 0
-        self.record = PolicyRecord(
-            runtime.context.cluster, voters_hash(runtime.voters), 0, 0, grace_ms=grace_ms
-        )
+        self.record = PolicyRecord(me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms)
         self.plan = RotationPlan()
         self._past: list[Raise] = []
         #: key packets made since the start
@@ -126,21 +132,21 @@ class PolicyStore:
     @property
     def is_current(self) -> bool:
         """Whether today's voters signed the record."""
-        return self.record.voters == voters_hash(self._runtime.voters)
+        return self.record.voters == voters_hash(self._trust.voters)
 
     async def _follow_voters(self) -> None:
         """Use the voter list of the log.
 
         :raises NoQuorum: if it does not name this voter, because a change is not finished
         """
-        known = self._runtime.known_voters
+        known = self._trust.known_voters
         saved = self._log.state.values.get(VOTERS_KEY)
         if saved is not None and saved.version != self._voters_version:
             async with self._changing:
                 known.take(VoterState(saved.value))
             await self._policy_sync.voter_list.publish()
             self._voters_version = saved.version
-        if not self._runtime.is_voter:
+        if not self._trust.is_voter:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
 
     def _draw_first(self) -> None:
@@ -154,7 +160,7 @@ class PolicyStore:
         if saved is not None and saved.version != self._version:
             self.record = PolicyRecord.parse(saved.value)
             self._version = saved.version
-            self._runtime.book.set_policy(self.record.policy)
+            self._trust.book.set_policy(self.record.policy)
 
     def erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs. Every voter does this when it gets the record. Blocks."""
@@ -196,7 +202,7 @@ class PolicyStore:
                 )
                 log_index = max(old.log_index, floor.log_index) + 1
                 new = replace(
-                    made, log_index=log_index, voters=voters_hash(self._runtime.voters), signatures=()
+                    made, log_index=log_index, voters=voters_hash(self._trust.voters), signatures=()
                 )
                 signed, floor = await self._signing.collect(new)
                 if signed is None:
@@ -208,7 +214,7 @@ class PolicyStore:
                 if index is not None:
                     self.record = new
                     self._version = index
-                    self._runtime.book.set_policy(new.policy)
+                    self._trust.book.set_policy(new.policy)
                     if new.epochs != old.epochs:
                         await self._remember()
                     return new
@@ -221,24 +227,24 @@ class PolicyStore:
     def grants_with_keys(self, tag: bytes) -> list[Grant]:
         """The valid grants of a node that the log has. Only these get keys, because the end of others would not be noticed."""
         logged = self._log.state.values
-        return [grant for grant in self._runtime.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
+        return [grant for grant in self._trust.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
 
     def packet_for(self, grantee: Identity, grants: Iterable[Grant]) -> bytes:
         """Make a key packet with the keys that the grants entitle to."""
         self.packets += 1
         return self.tree.packet(
-            self._runtime.keys,
-            self._runtime.identity,
+            self._me.keys,
+            self._me.identity,
             grantee,
             grants,
-            hlc=self._runtime.clock.stamp(),
+            hlc=self._me.clock.stamp(),
             epochs=self.record.epochs,
             past=self._past,
         )
 
     def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
         """Raise nodes of the tree to their next epochs. The keys are generated first."""
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._me.clock.now_ms()
         made = {
             raised.path: raised
             for raised in (self._next(epochs, path, policy_epoch, activate_ms) for path in paths)
@@ -274,7 +280,7 @@ class PolicyStore:
 
         The stamp of a frame decides its key, and the announcement of a change must be sealed under the keys from before it.
         """
-        return self._runtime.clock.stamp() >> 16
+        return self._me.clock.stamp() >> 16
 
     async def rotate(self, *paths: Path, lead_ms: int = LEAD_MS, members: bool = False) -> PolicyRecord:
         """Begin new epochs for nodes of the key tree, with one change of the record, and distribute their keys.
@@ -290,13 +296,13 @@ class PolicyStore:
 
         record = await self.change(raised)
         for path in paths:
-            self.plan.rotated(path, self._runtime.clock.mono_ms())
+            self.plan.rotated(path, self._me.clock.mono_ms())
         await self._announce(list(paths), members=members)
         return record
 
     async def root_age_ms(self) -> int:
         """How long the root has had its epoch, by the wall clock. Raises as the log."""
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._me.clock.now_ms()
         since_ms, (epoch,) = self.record.epochs.timeline(())[-1]
         if epoch > 0:
             return now_ms - since_ms
@@ -335,13 +341,13 @@ class PolicyStore:
         gone = frozenset(items)
         paths: list[Path] = paths_of(grant) if grant is not None else [()]
         holder_left = grant is None or all(
-            held.hash in gone for held in self._runtime.book.grants_of(grant.tag)
+            held.hash in gone for held in self._trust.book.grants_of(grant.tag)
         )
 
         def revoked(record: PolicyRecord) -> PolicyRecord:
             epoch = record.policy_epoch + 1
             everything = [*paths, *shreddable_below(record.epochs, paths)]
-            epochs = self._raised(record.epochs, everything, epoch, self._runtime.clock.now_ms())
+            epochs = self._raised(record.epochs, everything, epoch, self._me.clock.now_ms())
             return replace(record, policy_epoch=epoch, revoked=record.revoked | gone, epochs=epochs)
 
         if holder_left:
@@ -371,7 +377,7 @@ class PolicyStore:
         if self.record.epochs.outside(address.tokens):
             return self.record
         self._check_declared(address)
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._me.clock.now_ms()
 
         def declared(record: PolicyRecord) -> PolicyRecord:
             if record.epochs.outside(address.tokens):
@@ -463,15 +469,15 @@ class PolicyStore:
 
         :param members: whether every member needs a packet
         """
-        runtime = self._runtime
-        for tag in runtime.directory.tags():
-            grantee = runtime.directory.lookup(tag)
+        trust = self._trust
+        for tag in trust.directory.tags():
+            grantee = trust.directory.lookup(tag)
             grants = self.grants_with_keys(tag)
-            if grantee is None or not grants or runtime.directory.gone(tag, SILENT_S):
+            if grantee is None or not grants or trust.directory.gone(tag, SILENT_S):
                 continue
             if members or self._concerned(grants, paths):
                 packet = self.packet_for(grantee, grants)
-                await runtime.transport.publish(runtime.subjects.node("k", tag), packet)
+                await self._connection.transport.publish(self._connection.subjects.node("k", tag), packet)
         await self.publish()
 
     def _concerned(self, grants: list[Grant], paths: list[Path]) -> bool:
@@ -494,18 +500,18 @@ class PolicyStore:
         if not self.is_current:
             # `lead` has the new voters sign it.
             return
-        runtime = self._runtime
+        me = self._me
         raw = self.record.encode()
-        if runtime.grants:
-            own = runtime.book.grants_of(runtime.identity.tag)
-            self._policy_sync.install(self.packet_for(runtime.identity, own), own=self.record)
+        if me.grants:
+            own = self._trust.book.grants_of(me.identity.tag)
+            self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
         self._policy_sync.take(raw, fresh=True)
-        subject = runtime.subjects.node("p", runtime.identity.tag)
-        frame = runtime.sealer.seal_members(
+        subject = self._connection.subjects.node("p", me.identity.tag)
+        frame = self._sealer.seal_members(
             FrameKind.POLICY,
             raw,
-            hlc=runtime.clock.stamp(),
-            policy_epoch=runtime.policy_epoch,
+            hlc=me.clock.stamp(),
+            policy_epoch=self._trust.policy_epoch,
             subject=subject,
         )
-        await runtime.transport.publish(subject, frame)
+        await self._connection.transport.publish(subject, frame)

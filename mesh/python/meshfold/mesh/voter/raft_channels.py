@@ -14,11 +14,12 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.known_voters import KnownVoters
+from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.voters import RAFT_CHANNEL
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.sealed_messages import seal_message
 from meshfold.security import Identity
 from meshfold.security.channel import Channel
 from meshfold.security.channel_table import ROTATE_MS
@@ -32,8 +33,17 @@ PAUSE_S: Final = 1.0
 class RaftChannels:
     """The channels on which one voter sends and receives Raft messages."""
 
-    def __init__(self, runtime: Runtime, scope: Scope, requester: Requester) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        clock: HybridClock,
+        known_voters: KnownVoters,
+        sealing: Sealing,
+        scope: Scope,
+        requester: Requester,
+    ) -> None:
+        self._clock = clock
+        self._known_voters = known_voters
+        self._sealing = sealing
         self._requester = requester
         #: the channel to each voter that has agreed, by tag
         self._agreed: dict[bytes, Channel] = {}
@@ -42,22 +52,21 @@ class RaftChannels:
 
     def seal(self, voter: Identity, data: bytes, subject: str) -> bytes:
         """Seal a message: on a channel if there is one, else in a box."""
-        now_ms = self._runtime.clock.mono_ms()
+        now_ms = self._clock.mono_ms()
         if (channel := self._agreed.get(voter.tag)) is not None and now_ms - channel.begun_ms < ROTATE_MS:
             return channel.seal_request(FrameKind.CONSENSUS, data, subject, now_ms)
         if voter.tag not in self._asking:
             self._asking.add(voter.tag)
             self._scope.isolate("agreeing on a channel", self._agree(voter))
-        return seal_message(self._runtime, FrameKind.CONSENSUS, voter, data, subject)
+        return self._sealing.seal_message(FrameKind.CONSENSUS, voter, data, subject)
 
     async def _agree(self, voter: Identity) -> None:
-        runtime = self._runtime
         with contextlib.suppress(MeshfoldError):
             await self._requester.ask(voter, RAFT_CHANNEL, NOTHING, as_voter=True)
-            if (channel := runtime.channels.to(voter.tag, runtime.clock.mono_ms())) is not None:
+            if (channel := self._sealing.channels.to(voter.tag, self._clock.mono_ms())) is not None:
                 self._agreed[voter.tag] = channel
         self._agreed = {
-            tag: agreed for tag, agreed in self._agreed.items() if tag in runtime.known_voters.replicas
+            tag: agreed for tag, agreed in self._agreed.items() if tag in self._known_voters.replicas
         }
         await asyncio.sleep(PAUSE_S)
         self._asking.discard(voter.tag)
@@ -67,13 +76,12 @@ class RaftChannels:
 
         :raises FrameRejected: as `Channel.open_request`, or if the channel is not that of the running voter
         """
-        runtime = self._runtime
-        now_ms = self._runtime.clock.mono_ms()
-        if (channel := runtime.channels.of(message.data)) is None:
+        now_ms = self._clock.mono_ms()
+        if (channel := self._sealing.channels.of(message.data)) is None:
             return None
         if channel.peer != voter.tag:
             raise FrameRejected("member", "a message on the channel of another node")
-        runtime.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
+        self._sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
         return channel.open_request(FrameKind.CONSENSUS, message.data, message.subject, now_ms)
 
     def forget(self, voter: Identity, *, unless: bytes | None = None) -> None:

@@ -19,9 +19,13 @@ from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected, MeshfoldError, TransportClosed
 from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.introduced import Introduced
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.sealed_messages import Introduced, open_message
 from meshfold.mesh.voter.raft_channels import RaftChannels
 from meshfold.security import Identity
 from meshfold.security.channel import REQUEST
@@ -50,9 +54,23 @@ class _Outgoing(NamedTuple):
 class RaftTransport:
     """The transport of one voter. Implements `meshfold.consensus.Wire`."""
 
-    def __init__(self, group: str, runtime: Runtime, scope: Scope, requester: Requester) -> None:
-        self._channels = RaftChannels(runtime, scope, requester)
-        self._runtime = runtime
+    def __init__(
+        self,
+        group: str,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+        requester: Requester,
+    ) -> None:
+        self._channels = RaftChannels(me.clock, trust.known_voters, sealing, scope, requester)
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._refusals = refusals
         self._group = group
         #: when the leader was last heard, by the clock of the event loop
         self._heard_s = 0.0
@@ -67,10 +85,13 @@ class RaftTransport:
 
     def _peer(self, number: int) -> Identity | None:
         """The other voter or learner with this number."""
-        runtime = self._runtime
         tag = number.to_bytes(8, "big")
-        replica = runtime.known_voters.replicas.get(tag)
-        return None if replica is None or runtime.is_ours(replica) or runtime.is_retired(replica) else replica
+        replica = self._trust.known_voters.replicas.get(tag)
+        return (
+            None
+            if replica is None or self._me.is_ours(replica) or self._trust.is_retired(replica)
+            else replica
+        )
 
     def send(self, to: int, data: bytes) -> None:
         """Send a message soon. It may be lost."""
@@ -89,17 +110,16 @@ class RaftTransport:
 
         :raises TransportClosed: if the transport was closed
         """
-        runtime = self._runtime
         self._log = log
-        subject = runtime.subjects.raft(self._group, runtime.identity.tag)
-        subscription = await runtime.transport.subscribe(subject, self._on_message)
+        subject = self._connection.subjects.raft(self._group, self._me.identity.tag)
+        subscription = await self._connection.transport.subscribe(subject, self._on_message)
         self._scope.when("sending", self._wake, self._send_waiting)
         self._scope.spawn("watching the leader", self._watch_leader(log))
         self._scope.defer(subscription.close)
 
     async def _watch_leader(self, log: RaftLog) -> None:
         """Replace a leader whose connection to the server has ended, without waiting for the election timeout."""
-        loop = self._runtime.loop
+        loop = self._scope.loop
         while True:
             await log.wait_for_company()
             left_s = self._heard_s + PROBE_S - loop.time()
@@ -112,23 +132,21 @@ class RaftTransport:
 
     async def _is_gone(self, voter: Identity) -> bool:
         """Whether the server says that nobody subscribes to a voter's messages. A voter ignores the empty request."""
-        runtime = self._runtime
         try:
-            await runtime.transport.request(
-                runtime.subjects.raft(self._group, voter.tag), b"", timeout_s=PROBE_S
+            await self._connection.transport.request(
+                self._connection.subjects.raft(self._group, voter.tag), b"", timeout_s=PROBE_S
             )
         except MeshfoldError as error:
             return bool(error.fields.get("no_responders"))
         return False
 
     async def _send_waiting(self) -> None:
-        runtime = self._runtime
         while self._waiting:
             message = self._waiting.popleft()
-            subject = runtime.subjects.raft(self._group, message.to.tag)
+            subject = self._connection.subjects.raft(self._group, message.to.tag)
             try:
                 frame = self._channels.seal(message.to, message.data, subject)
-                await runtime.transport.publish(subject, frame)
+                await self._connection.transport.publish(subject, frame)
                 self.sent += 1
             except TransportClosed:
                 self.lost["closed"] += 1
@@ -136,7 +154,7 @@ class RaftTransport:
                 self.lost[error.code] += 1
 
     def _on_message(self, message: Message) -> None:
-        refusals = self._runtime.refusals
+        refusals = self._refusals
         log = self._log
         if log is None or (message.reply and not message.data):
             return
@@ -156,14 +174,14 @@ class RaftTransport:
         else:
             refused = log.receive(body, raft_id(voter.tag))
             if raft_id(voter.tag) == log.leader:
-                self._heard_s = self._runtime.loop.time()
+                self._heard_s = self._scope.loop.time()
             if refused is not None:
                 refusals.reject(refused, message.subject)
 
     def _open(self, voter: Identity, message: Message) -> bytes | None:
         if message.data.startswith(REQUEST):
             return self._channels.open(voter, message)
-        opened = open_message(self._runtime, message.data, message.subject)
+        opened = self._sealing.open_message(message.data, message.subject)
         if opened.sender.tag != voter.tag:
             raise FrameRejected("member", "a frame behind the identity of another")
         self._channels.forget(voter, unless=opened.header.incarnation)

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from meshfold.consensus import Elections
 from meshfold.core.errors import QueueFull
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.authorization import require_action
-from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import TaskName, require_work
 from meshfold.mesh.protocol.elections import (
     WORK_LIST,
@@ -22,7 +22,7 @@ from meshfold.mesh.protocol.elections import (
     WorkList,
 )
 from meshfold.mesh.rpc.responder import Responder
-from meshfold.security import Identity
+from meshfold.security import GrantBook, Identity
 
 __all__ = ("RosterHandlers",)
 
@@ -39,8 +39,11 @@ class _Entry(NamedTuple):
 class RosterHandlers:
     """Keeps the candidates of each work."""
 
-    def __init__(self, runtime: Runtime, responder: Responder, elections: Elections) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, clock: HybridClock, book: GrantBook, responder: Responder, elections: Elections
+    ) -> None:
+        self._clock = clock
+        self._book = book
         self._elections = elections
         self._works: dict[str, dict[str, _Entry]] = {}
         responder.serve(WORK_ROSTER, self._answer)
@@ -48,15 +51,15 @@ class RosterHandlers:
 
     async def _list(self, sender: Identity, request: WithTask) -> WorkList:
         """Answer `work_ls`: the works in which a task with this name runs."""
-        require_action(self._runtime.book, sender, Action.META_READ, "list work")
+        require_action(self._book, sender, Action.META_READ, "list work")
         names = [TaskName.of_election(held.token.election) for held in await self._elections.all()]
         return WorkList([name.work for name in names if name is not None and name.task == request.task])
 
     async def _answer(self, sender: Identity, request: CandidateReport) -> CandidateReports:
-        require_work(self._runtime.book, sender, request.work, Action.OWN)
+        require_work(self._book, sender, request.work, Action.OWN)
         # This raises on a voter that does not lead, so all candidates end up at the same one.
         await self._elections.current(TaskName(request.work, "main").election)
-        now_ms = self._runtime.clock.mono_ms()
+        now_ms = self._clock.mono_ms()
         if request.work not in self._works:
             self._works = {work: living for work in self._works if (living := self._living(work, now_ms))}
         if sender.name not in self._living(request.work, now_ms):

@@ -7,13 +7,13 @@ from typing import Final
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, GrantDenied, WiringError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.enrolment.link_grants import carries
-from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold.mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
 from meshfold.mesh.voter.control import Control
 from meshfold.mesh.voter.store.catalog import Catalog
-from meshfold.security import Identity
+from meshfold.security import GrantBook, Identity
 from meshfold.security.epochs import unpack_vector
 from meshfold.security.recipient import Recipient
 from meshfold.security.voucher import Voucher
@@ -27,8 +27,9 @@ RECIPIENTS: Final = "link-recipient/"
 class SiteHandlers:
     """Answers the queries about vouchers at the voter that leads."""
 
-    def __init__(self, runtime: Runtime, control: Control) -> None:
-        self._runtime = runtime
+    def __init__(self, book: GrantBook, audit: AuditLog, control: Control) -> None:
+        self._book = book
+        self._audit = audit
         self._control = control
         self._catalog = Catalog(control.log)
 
@@ -44,9 +45,7 @@ class SiteHandlers:
                 voucher = self._write(address, query, recipient)
         except FrameRejected as error:
             return Vouched(refused=error.reason)
-        self._runtime.audit.note(
-            sender.name, "export", address.short, True, f"invitation {recipient.invitation}"
-        )
+        self._audit.note(sender.name, "export", address.short, True, f"invitation {recipient.invitation}")
         return Vouched(voucher)
 
     async def _recipient(self, sender: Identity, address: Address, raw: bytes) -> Recipient:
@@ -54,7 +53,7 @@ class SiteHandlers:
         recipient = Recipient.check(raw)
         log = self._control.log
         key = RECIPIENTS + recipient.invitation
-        grants = self._runtime.book.grants_of(sender.tag)
+        grants = self._book.grants_of(sender.tag)
         is_ours = recipient.voters_pub == self._control.authority.issuer.certificate.enrol_pub
         if not is_ours and carries(grants, address.text, recipient.invitation):
             if key not in log.state.values:
@@ -100,7 +99,7 @@ class SiteHandlers:
         if query.payloads:
             wanted["d"] = Action.PAYLOAD_OPEN
         for action in wanted.values():
-            self._runtime.book.require(sender.tag, action, mirror)
+            self._book.require(sender.tag, action, mirror)
         if sender.name.startswith(LINK_PREFIX):
             what = f"{sender.name} is the end of a link, and gets no keys of other sites"
             raise GrantDenied(

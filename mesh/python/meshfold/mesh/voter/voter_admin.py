@@ -10,9 +10,12 @@ from typing import Final, NamedTuple
 
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQuorum
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.context import Context
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.member.enrolment import AuthorityFolder
 from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.known_voters import KnownVoters
 from meshfold.mesh.protocol.call import NOTHING
 from meshfold.mesh.protocol.members import MEMBER, MEMBER_LIST, MEMBER_RETIRE, MemberName, WhichMember
 from meshfold.mesh.protocol.subjects import GROUP
@@ -28,7 +31,7 @@ from meshfold.mesh.protocol.voters import (
 )
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold.security import Authority, Identity, IssuerCertificate
+from meshfold.security import Authority, Identity, IssuerCertificate, PolicyKeeper
 from meshfold.security.voter_list import VOTERS_MAX, Voter, VoterList
 
 __all__ = ("VoterAdmin", "list_voters", "recorded_member")
@@ -42,14 +45,16 @@ class _State(NamedTuple):
     certificate: IssuerCertificate | None
 
 
-async def _states(runtime: Runtime, requester: Requester, nodes: Iterable[Identity]) -> dict[bytes, _State]:
+async def _states(
+    known_voters: KnownVoters, requester: Requester, nodes: Iterable[Identity]
+) -> dict[bytes, _State]:
     """The answers to `voter_state` by tag, of the nodes that respond."""
     states: dict[bytes, _State] = {}
 
     async def ask(node: Identity) -> None:
         with contextlib.suppress(MeshfoldError, ValueError):
             replica = await requester.ask(node, VOTER_STATE, NOTHING)
-            runtime.known_voters.take(VoterState.decode(replica.voter_state))
+            known_voters.take(VoterState.decode(replica.voter_state))
             certificate = IssuerCertificate.parse(replica.certificate) if replica.certificate else None
             states[node.tag] = _State(replica, certificate)
 
@@ -70,18 +75,18 @@ def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
     )
 
 
-async def list_voters(runtime: Runtime, requester: Requester) -> VoterListing:
+async def list_voters(known_voters: KnownVoters, policy: PolicyKeeper, requester: Requester) -> VoterListing:
     """Ask every voter and learner for its state. This needs no majority."""
-    known = runtime.known_voters
-    states = await _states(runtime, requester, known.replicas.values())
+    known = known_voters
+    states = await _states(known_voters, requester, known.replicas.values())
     rows = [_row(node, states.get(tag), votes=tag in known.by_tag) for tag, node in known.replicas.items()]
     leader = next((row.name for row in rows if row.role == "leader"), None)
-    record = runtime.policy.record
+    record = policy.record
     grace_s = record.grace_ms / 1000 if record.signatures else None
     return VoterListing(known.number, leader, grace_s, rows)
 
 
-async def recorded_member(runtime: Runtime, voter_client: VoterClient, name: str) -> Identity | None:
+async def recorded_member(directory: Directory, voter_client: VoterClient, name: str) -> Identity | None:
     """Return the identity of a member as it was recorded when it joined; None if no member has the name.
 
     :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
@@ -89,7 +94,7 @@ async def recorded_member(runtime: Runtime, voter_client: VoterClient, name: str
     recorded = await voter_client.ask(MEMBER, MemberName(name))
     if not recorded.identity:
         return None
-    member = runtime.directory.admit(recorded.identity)
+    member = directory.admit(recorded.identity)
     if member.name != name:
         raise FrameRejected("member", f"a voter answers with the identity of {member.name} for {name}")
     return member
@@ -107,7 +112,10 @@ class VoterAdmin:
 
     def __init__(
         self,
-        runtime: Runtime,
+        context: Context,
+        clock: HybridClock,
+        known_voters: KnownVoters,
+        directory: Directory,
         requester: Requester,
         voter_client: VoterClient,
         root: Authority,
@@ -115,10 +123,12 @@ class VoterAdmin:
         wait_s: float = 60.0,
         progress: Callable[[str], object] = lambda text: None,
     ) -> None:
-        assert runtime.context.authority_dir is not None
-        self._authority = AuthorityFolder.open(runtime.context.authority_dir)
-        self._runtime = runtime
-        self._known = runtime.known_voters
+        assert context.authority_dir is not None
+        self._authority = AuthorityFolder.open(context.authority_dir)
+        self._clock = clock
+        self._known_voters = known_voters
+        self._directory = directory
+        self._known = known_voters
         self._requester = requester
         self._voter_client = voter_client
         self._root = root
@@ -152,7 +162,7 @@ class VoterAdmin:
 
     async def _drive(self, propose: Callable[[], Awaitable[VoterList | None]]) -> None:
         """Submit proposals until there is nothing to propose. That is decided by the signed list, not by a voter's word."""
-        loop = self._runtime.loop
+        loop = asyncio.get_running_loop()
         said = ""
         pause_s = PAUSE_S
         deadline = loop.time() + self._wait_s
@@ -189,7 +199,7 @@ class VoterAdmin:
             for proposal in known.proposals
             if proposal.keys == frozenset(voter.identity.node_pub for voter in voters)
         )
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._clock.now_ms()
         return next(same, None) or VoterList.propose(
             self._root, known.number + 1, known.voters, voters, now_ms
         )
@@ -237,7 +247,7 @@ class VoterAdmin:
 
     async def _appoint(self, voters: list[Voter], member: Identity) -> VoterList:
         """Send a new issuer to a member. Return the proposal that names both."""
-        files = self._authority.files_for_voter(self._root, self._runtime.clock.now_ms())
+        files = self._authority.files_for_voter(self._root, self._clock.now_ms())
         proposal = self._propose(
             [*voters, Voter(member, IssuerCertificate.parse(files["issuer/certificate"]))]
         )
@@ -246,7 +256,7 @@ class VoterAdmin:
         return proposal
 
     async def _member(self, name: str) -> Identity:
-        member = await recorded_member(self._runtime, self._voter_client, name)
+        member = await recorded_member(self._directory, self._voter_client, name)
         if member is None:
             raise ConfigError(
                 f"no member named {name!r}",
@@ -260,7 +270,7 @@ class VoterAdmin:
 
         :raises ConfigError: if no majority of them responds
         """
-        states = await _states(self._runtime, self._requester, voters)
+        states = await _states(self._known_voters, self._requester, voters)
         if 2 * len(states) <= len(voters):
             silent = ", ".join(voter.name for voter in voters if voter.tag not in states)
             raise ConfigError(

@@ -25,7 +25,8 @@ from meshfold.core.errors import ConfigError, FrameRejected, MeshfoldError, NoQu
 from meshfold.mesh.member.authorization import require_admin
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.grace import check_grace
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.voter_list_sync import VoterListSync
 from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, Nothing
 from meshfold.mesh.protocol.policy import SignedChange
@@ -70,15 +71,17 @@ class VoterChanges:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
         requester: Requester,
         responder: Responder,
         control: Control,
         voter_list: VoterListSync,
         issuers: FormerIssuers,
     ) -> None:
-        self._runtime = runtime
-        self._known = runtime.known_voters
+        self._me = me
+        self._trust = trust
+        self._known = trust.known_voters
         self._requester = requester
         self._responder = responder
         self._control = control
@@ -98,7 +101,7 @@ class VoterChanges:
         :raises FrameRejected: if the root key did not sign the proposal
         :raises ConfigError: if it changes more than one voter
         """
-        require_admin(self._runtime.book, sender, "change the voters")
+        require_admin(self._trust.book, sender, "change the voters")
         await self.finish()
         await self._control.policy_store.lead()
         waiting = ""
@@ -109,7 +112,7 @@ class VoterChanges:
         return VoterProgress(waiting, self._known.state().encode())
 
     def _check(self, proposal: VoterList) -> None:
-        proposal.verify(self._runtime.directory.trust)
+        proposal.verify(self._trust.directory.trust)
         now = {voter.node_pub for voter in self._known.voters}
         if set(proposal.previous) != now or len(proposal.keys ^ now) > 1:
             raise ConfigError("the voters change by one at a time", fix="use `meshfold voter`", item="voters")
@@ -131,7 +134,7 @@ class VoterChanges:
             return f"{added[0].name} does not have the log and the keys yet"
         if 2 * len(ready) <= len(proposal.voters):
             return f"only {len(ready)} of the {len(proposal.voters)} new voters are ready"
-        if self._runtime.identity.node_pub not in proposal.keys:
+        if self._me.identity.node_pub not in proposal.keys:
             await log.transfer(raft_id(ready[0].tag))
             return f"{ready[0].name} takes the lead"
         # Another voter may have led meanwhile.
@@ -203,7 +206,7 @@ class VoterChanges:
 
         async def ask(voter: Identity) -> None:
             with contextlib.suppress(MeshfoldError):
-                if self._runtime.is_ours(voter):
+                if self._me.is_ours(voter):
                     answer = await self._responder.answer_self(call, request)
                 else:
                     answer = await self._requester.ask(voter, call, request, as_voter=True)
@@ -215,12 +218,12 @@ class VoterChanges:
     async def _follow(self, sender: Identity, request: LeaderPosition) -> None:
         """Return when this voter has applied the leader's log, and will still know the learners after a restart."""
         self._known.take(VoterState.decode(request.voter_state))
-        self._runtime.require_voter(sender)
+        self._trust.require_voter(sender)
         state = self._control.log.state
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(state.grown(request.index - 1), APPLY_S)
         if state.applied < request.index or state.ended:
-            raise _not_yet(f"{self._runtime.name} has not caught up")
+            raise _not_yet(f"{self._me.name} has not caught up")
         await self._voter_list.save()
 
     async def ready(self, sender: Identity, request: LeaderPosition) -> Nothing:
@@ -237,14 +240,14 @@ class VoterChanges:
             raise _not_yet("no change of the voters is decided")
         decided = VoterList.parse(saved.value)
         self._check(decided)
-        return ListSignature(decided.sign(self._runtime.keys))
+        return ListSignature(decided.sign(self._me.keys))
 
     async def grace(self, sender: Identity, request: SetGrace) -> SignedChange[GracePeriod]:
         """Answer `voter_grace`: set how long routes keep working without a voter.
 
         :raises ConfigError: if the period is too short or too long
         """
-        require_admin(self._runtime.book, sender, "set the grace period")
+        require_admin(self._trust.book, sender, "set the grace period")
         store = self._control.policy_store
         grace_ms = check_grace(request.seconds)
         record = await store.change(lambda old: replace(old, grace_ms=grace_ms))

@@ -10,7 +10,8 @@ from meshfold.consensus import RaftLog, Wire
 from meshfold.consensus.log_store import SHARED
 from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import write_private
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.subjects import GROUP
 from meshfold.mesh.voter.raft_transport import raft_id
 from meshfold.security import Identity
@@ -35,27 +36,27 @@ def _refuse_log_of_one(state_dir: Path) -> None:
             )
 
 
-def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
+def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
     """Open this voter's replica of the log. It takes part after `start`.
 
     :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh; or if the identity has voted and its
         replica is gone, so that it could vote differently
     :raises StoreDamaged: if acknowledged entries are damaged
     """
-    identity = runtime.identity
-    state_dir = runtime.context.state_dir
+    identity = me.identity
+    state_dir = me.context.state_dir
     founders = None
-    if runtime.known_voters.number == 0 and runtime.is_voter:
-        founders = sorted(raft_id(voter.tag) for voter in runtime.voters)
+    if trust.known_voters.number == 0 and trust.is_voter:
+        founders = sorted(raft_id(voter.tag) for voter in trust.voters)
         if len(founders) > 1:
             _refuse_log_of_one(state_dir)
     path = group_folder(state_dir, identity) / "raft"
-    mark = runtime.store.restart_state.folder / "voted"
+    mark = me.store.restart_state.folder / "voted"
     # A voter that is no founder got its log as a learner.
-    has_voted = mark.exists() or (runtime.is_voter and founders is None)
+    has_voted = mark.exists() or (trust.is_voter and founders is None)
     if has_voted and not (path / "state").exists():
         replacement = f"join a new node, and run `meshfold voter replace {identity.name} NEW`"
-        if len(runtime.voters) == 1:
+        if len(trust.voters) == 1:
             replacement = "restore a backup with `meshfold restore`"
         raise ConfigError(
             f"{identity.name} has voted, and its log {path} is gone: under the same identity it could vote otherwise",
@@ -67,10 +68,10 @@ def open_group(runtime: Runtime, wire: Wire) -> RaftLog:
         path,
         group=GROUP,
         node=raft_id(identity.tag),
-        names=lambda number: runtime.directory.name_of(number.to_bytes(8, "big")),
+        names=lambda number: trust.directory.name_of(number.to_bytes(8, "big")),
         founders=founders,
         wire=wire,
-        clock=runtime.clock.physical,
+        clock=me.clock.physical,
         seed=int.from_bytes(os.urandom(8), "big"),
     )
     write_private(mark, b"")

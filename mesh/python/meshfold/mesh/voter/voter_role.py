@@ -33,10 +33,11 @@ class VoterRole:
     """
 
     def __init__(self, parts: VoterParts, scope: Scope, log_scope: Scope) -> None:
-        runtime = parts.runtime
         responder = parts.responder
         self._parts = parts
-        self._runtime = runtime
+        self._me = parts.me
+        self._trust = parts.trust
+        self._transport = parts.connection.transport
         self._voter_list = parts.policy_sync.voter_list
         self._scope = scope
         #: the parents of the scopes of a voter, in the order in which they close
@@ -44,26 +45,26 @@ class VoterRole:
         self._voter_scopes: list[Scope] = []
         #: None on a node that is not a voter
         self.services: VoterServices | None = None
-        self._authority_dir = runtime.context.authority_dir or runtime.context.state_dir / "authority"
+        self._authority_dir = parts.me.context.authority_dir or parts.me.context.state_dir / "authority"
         self._started = False
         self._changing = asyncio.Lock()
         self._wake = asyncio.Event()
         self._trouble = ""
-        runtime.known_voters.on_change(self._wake.set)
-        runtime.transport.on_event(self._on_transport_event)
+        parts.trust.known_voters.on_change(self._wake.set)
+        parts.connection.transport.on_event(self._on_transport_event)
         parts.policy_sync.on_policy(self._on_policy)
         responder.serve(VOTER_STATE, self.state)
         responder.serve(VOTER_APPOINT, self.appoint)
 
     @property
     def _is_replica(self) -> bool:
-        return self._runtime.identity.tag in self._runtime.known_voters.replicas
+        return self._me.identity.tag in self._trust.known_voters.replicas
 
     async def open(self) -> None:
         """Open the services of a voter, and follow the voter list from now on. Raises as `Control.open`."""
-        if self._runtime.quiet:
+        if self._me.quiet:
             return
-        if self._runtime.is_voter:
+        if self._trust.is_voter:
             await self._open_services()
         self._wake.set()
         self._scope.when(
@@ -89,7 +90,6 @@ class VoterRole:
         self._trouble = ""
 
     async def _follow(self) -> None:
-        runtime = self._runtime
         if (control := self.control) is not None:
             if self._is_replica:
                 control.allow_replicas()
@@ -100,9 +100,9 @@ class VoterRole:
         if self._is_replica:
             await self._voter_list.save()
             # The new login has the rights of a voter.
-            await runtime.transport.renew()
+            await self._transport.renew()
             await self._open_services()
-        elif (group_folder(runtime.context.state_dir, runtime.identity) / "keys").exists():
+        elif (group_folder(self._me.context.state_dir, self._me.identity) / "keys").exists():
             await asyncio.to_thread(self._erase)
 
     async def _open_services(self) -> None:
@@ -110,11 +110,19 @@ class VoterRole:
         scope, log_scope = self._voter_scopes = [parent.child("voter") for parent in self._parents]
         try:
             control = await Control.open(
-                parts.runtime, log_scope, parts.requester, parts.responder, parts.policy_sync
+                parts.me,
+                parts.trust,
+                parts.sealing,
+                parts.connection,
+                parts.records.refusals,
+                log_scope,
+                parts.requester,
+                parts.responder,
+                parts.policy_sync,
             )
             log_scope.defer(self._forget_services)
             self.services = VoterServices(parts, scope, control)
-            parts.runtime.directory.is_recorded = control.members.is_recorded
+            parts.trust.directory.is_recorded = control.members.is_recorded
             await self.services.listen()
             if self._started:
                 await self.services.start()
@@ -131,7 +139,7 @@ class VoterRole:
 
     def _forget_services(self) -> None:
         self.services = None
-        self._runtime.directory.is_recorded = lambda identity: False
+        self._trust.directory.is_recorded = lambda identity: False
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if self.services is not None:
@@ -143,20 +151,20 @@ class VoterRole:
 
     def _erase(self) -> None:
         """Erase the secrets of a former voter. The folder where the mesh was made keeps its authority, which others use."""
-        runtime = self._runtime
-        if runtime.context.member == runtime.name:
+        me = self._me
+        if me.context.member == me.name:
             AuthorityFolder.erase(self._authority_dir)
-        erase_keys(runtime.context.state_dir, runtime.identity)
+        erase_keys(me.context.state_dir, me.identity)
 
     async def state(self, sender: Identity, request: Nothing) -> Replica:
         """Answer `voter_state`: this node's issuer, if it has one, and how far its control log is."""
-        if not self._runtime.book.grants_of(sender.tag):
-            require_action(self._runtime.book, sender, Action.META_READ, "see the voters")
+        if not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "see the voters")
         control = self.control
         complete = (self._authority_dir / "root.sealed").exists()
         return Replica(
             certificate=(self._authority_dir / "issuer" / "certificate").read_bytes() if complete else b"",
-            voter_state=self._runtime.known_voters.state().encode(),
+            voter_state=self._trust.known_voters.state().encode(),
             applied=None if control is None else control.log.state.applied,
             leads=control is not None and control.leads,
             trouble=self._trouble if control is None else control.log.trouble() or "",
@@ -167,21 +175,20 @@ class VoterRole:
 
         :raises FrameRejected: if the root key did not propose this node with this issuer, or the node is a learner already
         """
-        runtime = self._runtime
-        known = self._runtime.known_voters
-        require_admin(runtime.book, sender, "change the voters")
+        known = self._trust.known_voters
+        require_admin(self._trust.book, sender, "change the voters")
         known.take(VoterState.decode(request.voter_state))
         proposal = VoterList.parse(request.proposal)
-        proposal.verify(runtime.directory.trust)
+        proposal.verify(self._trust.directory.trust)
         files = request.files
-        named = [voter.certificate.raw for voter in proposal.voters if runtime.is_ours(voter.identity)]
+        named = [voter.certificate.raw for voter in proposal.voters if self._me.is_ours(voter.identity)]
         async with self._changing:
             if (
                 named != [files.get("issuer/certificate")]
                 or proposal.number <= known.number
                 or self._is_replica
             ):
-                raise FrameRejected("member", f"the proposal does not appoint {runtime.name}")
+                raise FrameRejected("member", f"the proposal does not appoint {self._me.name}")
             await self._follow()
             await asyncio.to_thread(AuthorityFolder.install, self._authority_dir, files)
         return NOTHING
@@ -215,14 +222,14 @@ class VoterRole:
 
     def log_status(self) -> LogStatus:
         """The last known state of the control log, from this voter or from the heartbeats of the others."""
-        runtime = self._runtime
+        trust = self._trust
         rows = self.status()
-        for voter in runtime.voters:
-            heartbeat = runtime.directory.last(voter.tag)
-            if heartbeat is not None and runtime.directory.alive(voter.tag):
+        for voter in trust.voters:
+            heartbeat = trust.directory.last(voter.tag)
+            if heartbeat is not None and trust.directory.alive(voter.tag):
                 rows += [row for row in heartbeat.groups if row.group == GROUP]
-        names = tuple(voter.name for voter in runtime.voters)
+        names = tuple(voter.name for voter in trust.voters)
         newest = max(rows, key=lambda row: (row.term, row.commit), default=None)
         if newest is None:
-            return LogStatus(GROUP, None, 0, 0, names, runtime.name)
-        return LogStatus(GROUP, newest.leader, newest.term, newest.commit, names, runtime.name)
+            return LogStatus(GROUP, None, 0, 0, names, self._me.name)
+        return LogStatus(GROUP, newest.leader, newest.term, newest.commit, names, self._me.name)

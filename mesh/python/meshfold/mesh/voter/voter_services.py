@@ -10,9 +10,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment.voter_state import VoterState
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
@@ -46,9 +50,13 @@ EXPIRY_S: Final = 1.0
 
 
 class VoterParts(NamedTuple):
-    """The parts of a node that its voter uses."""
+    """The parts of a node from which its voter is built. Each service gets only those that it uses."""
 
-    runtime: Runtime
+    me: ThisNode
+    trust: MeshTrust
+    sealing: Sealing
+    connection: BrokerConnection
+    records: Records
     requester: Requester
     responder: Responder
     voter_client: VoterClient
@@ -63,9 +71,16 @@ class VoterServices:
     def __init__(self, parts: VoterParts, scope: Scope, control: Control) -> None:
         from meshfold.mesh.voter.store import StoreHandlers
 
-        runtime, requester, responder, voter_client, policy_sync, clock_check, bridges = parts
+        me = parts.me
+        trust = parts.trust
+        sealing = parts.sealing
+        connection = parts.connection
+        records = parts.records
+        requester = parts.requester
+        responder = parts.responder
+        policy_sync = parts.policy_sync
+        clock_check = parts.clock_check
         self._parts = parts
-        self._runtime = runtime
         self._scope = scope
         self.control = control
         scope.defer(control.leave)
@@ -75,25 +90,32 @@ class VoterServices:
         self._announced = b""
         #: when this voter's issuer expires, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
-        self.store = StoreHandlers(runtime, responder, control.log)
+        self.store = StoreHandlers(me, trust, connection, records, responder, control.log)
         leader = LeaderHandlers(responder, control.policy_store)
-        self.expected = ExpectedMembers(runtime, control)
+        self.expected = ExpectedMembers(me, trust, control)
         self.contacts = ContactHandlers(
-            runtime, responder, bridges, control.members, self.expected, clock_check
+            me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
         )
-        grants = GrantHandlers(runtime, requester, responder, leader, control)
-        MemberHandlers(runtime, leader, control, grants.revoking)
+        grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
+        MemberHandlers(me, trust, leader, control, grants.revoking)
         leader.serve(SITE_VOUCH, lambda sender, query: self._sites(control).vouch(sender, query))
         leader.serve(SITE_OPEN, lambda sender, query: self._sites(control).open(sender, query))
-        self.keys = KeyHandlers(runtime, requester, leader, control, policy_sync, clock_check)
-        self.admissions = Admissions(runtime, voter_client, leader, control, grants)
-        self._issuers = FormerIssuers(runtime, control, grants.revoking)
-        self._changes = VoterChanges(
-            runtime, requester, responder, control, policy_sync.voter_list, self._issuers
+        self.keys = KeyHandlers(
+            me, trust, sealing.opener, records.problems, requester, leader, control, policy_sync, clock_check
         )
-        self.login_revoker = LoginRevoker(runtime, control, clock_check)
+        self.admissions = Admissions(
+            me, trust, connection, records.refusals, parts.voter_client, leader, control, grants
+        )
+        self._issuers = FormerIssuers(me.clock, trust.known_voters, control, grants.revoking)
+        self._changes = VoterChanges(
+            me, trust, requester, responder, control, policy_sync.voter_list, self._issuers
+        )
+        self.login_revoker = LoginRevoker(
+            me, trust.directory, trust.book, connection.transport, control, clock_check
+        )
         self.grant_expiry = GrantExpiry(
-            runtime,
+            me.clock,
+            trust.known_voters,
             control,
             clock_check,
             self.login_revoker,
@@ -120,7 +142,7 @@ class VoterServices:
         # The node ends when its log cannot continue. A restart of the program may repair it.
         scope.spawn("the control log", self.control.log.ended())
         # An earlier run may have ended before it had erased all shredded keys.
-        self.on_policy(self._runtime.policy.record)
+        self.on_policy(self._parts.trust.policy.record)
         self.store.start(self._keyed_scope)
         self.keys.start(self._keyed_scope)
         self.login_revoker.start(self._keyed_scope)
@@ -141,7 +163,7 @@ class VoterServices:
         """A mesh without links does not load them."""
         from meshfold.mesh.voter.site_handlers import SiteHandlers
 
-        return SiteHandlers(self._runtime, control)
+        return SiteHandlers(self._parts.trust.book, self._parts.records.audit, control)
 
     async def _follow_leader(self) -> None:
         if self.control.log.status().leader is None:
@@ -157,21 +179,21 @@ class VoterServices:
         await asyncio.to_thread(control.authority.reload_issuer)
         certificate = control.authority.issuer.certificate.raw
         if certificate != self._announced:
-            self._runtime.known_voters.take(VoterState(certificates=(certificate,)))
+            self._parts.trust.known_voters.take(VoterState(certificates=(certificate,)))
             await self._parts.policy_sync.voter_list.publish()
             self._announced = certificate
         self.expires_ms = {"issuer": control.authority.issuer.certificate.not_after_ms}
-        if (until_ms := admissions.invites.fleets_until_ms(self._runtime.clock.now_ms())) is not None:
+        if (until_ms := admissions.invites.fleets_until_ms(self._parts.me.clock.now_ms())) is not None:
             self.expires_ms["join_token"] = until_ms
         await admissions.upload_all()
         if control.leads and self._parts.clock_check.confirmed:
-            await admissions.invites.prune(self._runtime.clock.now_ms())
+            await admissions.invites.prune(self._parts.me.clock.now_ms())
 
     def on_policy(self, record: PolicyRecord) -> None:
         """Apply the revocations of a newer policy, and erase its shredded keys."""
         self.store.on_policy()
         store = self.control.policy_store
-        writer = self._runtime.store.restart_state.writer
+        writer = self._parts.me.store.restart_state.writer
         folder = store.tree.store.folder
         assert writer is not None and folder is not None
         writer.run(folder, partial(store.erase_shredded, record))

@@ -12,7 +12,8 @@ from meshfold.consensus import Candidate, Lease
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store import DurableLog, Position
 from meshfold.mesh.work.journal import Journal
 from meshfold.mesh.work.local_copy import LocalCopy
@@ -22,6 +23,7 @@ from meshfold.mesh.work.roster import Roster, TaskReport
 from meshfold.mesh.work.task import TaskSpec
 from meshfold.mesh.work.task_graph import Head, TaskGraph
 from meshfold.mesh.work.term import Term
+from meshfold.security import Keyring
 
 __all__ = ("Candidacy", "may_pass")
 
@@ -48,7 +50,9 @@ class Candidacy:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        keyring: Keyring,
+        records: Records,
         scope: Scope,
         log: DurableLog,
         spec: TaskSpec,
@@ -58,7 +62,9 @@ class Candidacy:
         copy: LocalCopy,
         started: Callable[[], object],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._keyring = keyring
+        self._records = records
         self._scope = scope
         self._log = log
         self._candidate = candidate
@@ -121,22 +127,32 @@ class Candidacy:
             await self._copy.stop()
 
     async def _serve(self, lease: Lease) -> None:
-        runtime = self._runtime
         spec = self.spec
         log = self._log
         generation = await log.generation(spec.name.journal)
         async with log.follow([spec.name.journal]) as records:
             journal = Journal(log, records, spec, lease, self._copy)
             head = await self._restore(journal)
-            graph = TaskGraph(spec, head, journal.state.parts, runtime.clock.physical, self._counters_of)
+            graph = TaskGraph(spec, head, journal.state.parts, self._me.clock.physical, self._counters_of)
             again = graph.task.store_lost() if head.generation != generation else []
             head.generation = generation
             position = Position.decode(head.position) if head.position else None
             async with graph.graph, log.follow(spec.inputs, position) as inputs:
                 self._memory = journal.state
-                self.term = Term(runtime, log, spec, lease, journal, graph, inputs, self._outputs)
+                self.term = Term(
+                    self._me,
+                    self._keyring,
+                    self._records.refusals,
+                    log,
+                    spec,
+                    lease,
+                    journal,
+                    graph,
+                    inputs,
+                    self._outputs,
+                )
                 self._started()
-                with runtime.recorder.including(graph.graph):
+                with self._records.recorder.including(graph.graph):
                     await self.term.run(again)
 
     async def _restore(self, journal: Journal) -> Head:
@@ -152,7 +168,7 @@ class Candidacy:
             state.number = memory.number
             state.parts = memory.parts
             state.outputs = memory.outputs
-        head = Head.of(self.spec, state.parts, self._runtime.clock.physical.now()[0])
+        head = Head.of(self.spec, state.parts, self._me.clock.physical.now()[0])
         highest = max(reported, state.unreachable, journal.mark)
         if lost := commits_between(state.number, highest):
             self._give_up_commits(lost)
@@ -166,7 +182,7 @@ class Candidacy:
         return head
 
     def _give_up_commits(self, lost: int) -> None:
-        now = self._runtime.loop.time()
+        now = self._scope.loop.time()
         path = self.spec.name.journal.text
         self._behind_since = self._behind_since or now
         what = f"the broker has lost {lost} or more commits of {path}"

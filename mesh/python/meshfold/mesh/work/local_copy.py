@@ -13,7 +13,7 @@ from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import FrameRejected, GrantDenied
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.store import DurableLog, Sections
 from meshfold.mesh.store.entry import Envelope, pack, unpack
 from meshfold.mesh.store.local_store import LocalStore, Totals
@@ -36,9 +36,9 @@ class LocalCopy:
     """A snapshot and the changes after it, as rows with the numbers of their commits. They are sealed as the journal is."""
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, log: DurableLog, store: LocalStore, journal: Route[Any]
+        self, me: ThisNode, scope: Scope, log: DurableLog, store: LocalStore, journal: Route[Any]
     ) -> None:
-        self._runtime = runtime
+        self._me = me
         self._scope = scope
         self._log = log
         self._store = store
@@ -69,13 +69,13 @@ class LocalCopy:
 
     async def _open(self, row: Row) -> Record:
         route = self._journal
-        writer = self._runtime.identity
+        writer = self._me.identity
         parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
         return msgspec.msgpack.decode(b"".join(one.payload or b"" for one in parts if one), type=Record)
 
     async def add(self, record: Record, state: JournalState) -> None:
         """Write a commit that counts, and has led to this state. An error of the disk is shown as a problem of the node."""
-        loop = self._runtime.loop
+        loop = self._scope.loop
         if (self._writing is not None and not self._writing.done()) or loop.time() < self._retry_at:
             return
         if record.number != self._last + 1:
@@ -86,7 +86,7 @@ class LocalCopy:
     async def _try_write(self, record: Record) -> None:
         problem = f"only the broker has the state in {self._journal.text}"
         if await self._scope.attempt(self._key, partial(self._write, record), problem=problem):
-            self._retry_at = self._runtime.loop.time() + RETRY_S
+            self._retry_at = self._scope.loop.time() + RETRY_S
 
     async def _write(self, record: Record) -> None:
         route = self._journal

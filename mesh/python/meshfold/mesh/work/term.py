@@ -12,7 +12,8 @@ from meshfold.core import Event
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged, StoreUnavailable
 from meshfold.core.model.registry import Taint
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.voter_client import TRANSIENT
 from meshfold.mesh.store import DurableLog, Follower, StoredBatch
@@ -23,6 +24,7 @@ from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import Output
 from meshfold.mesh.work.task import FRAME_BYTES, TaskSpec, incomplete_input
 from meshfold.mesh.work.task_graph import TaskGraph
+from meshfold.security import Keyring
 
 __all__ = ("Term",)
 
@@ -46,7 +48,9 @@ class Term:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        keyring: Keyring,
+        refusals: Refusals,
         log: DurableLog,
         spec: TaskSpec,
         lease: Lease,
@@ -55,14 +59,17 @@ class Term:
         inputs: Follower,
         outputs: Outputs,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._keyring = keyring
+        self._refusals = refusals
+        self._loop = asyncio.get_running_loop()
         self._log = log
         self.spec = spec
         self._journal = journal
         self._graph = graph
         self._inputs = inputs
         self._outputs = outputs
-        self._accounts = {route: Accounts(route.text, runtime.clock.mono_ns()) for route in spec.inputs}
+        self._accounts = {route: Accounts(route.text, me.clock.mono_ns()) for route in spec.inputs}
         self.graph = graph.graph
         self.lease = lease
         self.task = graph.task
@@ -108,7 +115,7 @@ class Term:
         :raises NotLeader: if the term has ended; they may be committed or not
         """
         self.step()
-        self._waiting.append(done := self._runtime.loop.create_future())
+        self._waiting.append(done := self._loop.create_future())
         self._commit_in(0.0)
         await done
 
@@ -123,26 +130,25 @@ class Term:
 
     def flow(self) -> list[FlowRow]:
         """The accounting of the inputs in this term."""
-        runtime = self._runtime
-        now_ns = runtime.clock.mono_ns()
+        now_ns = self._me.clock.mono_ns()
         lag = self._inputs.lag()
         return [
             row
             for accounts in self._accounts.values()
-            for row in accounts.rows(runtime.name, now_ns, lag, self.spec.name.text)
+            for row in accounts.rows(self._me.name, now_ns, lag, self.spec.name.text)
         ]
 
     def _over(self) -> NotLeader:
         election = self.spec.name.election
-        return NotLeader(f"{self._runtime.name} no longer runs {election}", group=election, leader=None)
+        return NotLeader(f"{self._me.name} no longer runs {election}", group=election, leader=None)
 
     def _commit_in(self, seconds: float) -> None:
-        at = self._runtime.loop.time() + seconds
+        at = self._loop.time() + seconds
         self._commit_at = at if self._commit_at is None else min(at, self._commit_at)
         self._wake.set()
 
     async def _read_all(self) -> None:
-        loop = self._runtime.loop
+        loop = self._loop
         turn_ends = 0.0
         while True:
             while self._read_bytes >= READ_BYTES or not self.task.has_room():
@@ -179,21 +185,21 @@ class Term:
             counters["recovered"] += new
             account.drop("link_loss", -new)
         try:
-            payload = batch.upcast(self._runtime.refusals.reject)
+            payload = batch.upcast(self._refusals.reject)
             events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, taints)
         except DecodeError:
-            self._runtime.refusals.reject("batch", route.text)
+            self._refusals.reject("batch", route.text)
             counters["refused"] += batch.count
             account.drop("link_loss", new)
             return []
         del events[: batch.seen]
         account.offered += new
         account.delivered += len(events)
-        self._accounts[route].rate.note(self._runtime.clock.mono_ns(), len(events), None)
+        self._accounts[route].rate.note(self._me.clock.mono_ns(), len(events), None)
         return events
 
     async def _commit_all(self) -> None:
-        loop = self._runtime.loop
+        loop = self._loop
         while True:
             timer_s = self._graph.advance()
             if timer_s is not None:
@@ -211,7 +217,7 @@ class Term:
                     await self._wake.wait()
 
     async def _commit(self) -> None:
-        began = self._runtime.loop.time()
+        began = self._loop.time()
         # Nothing is awaited here, so position, state and outputs are of the same moment.
         parts, outputs = self._graph.capture(self._inputs.position.encode(), self.lease.token)
         counters = dict(self._graph.counters)
@@ -236,7 +242,7 @@ class Term:
             self._commit_in(QUIET_COMMIT_S)
         self._committed_seq = read_seq
         self._committed.set()
-        await asyncio.sleep(0 if catching_up else began + self.spec.commit_s - self._runtime.loop.time())
+        await asyncio.sleep(0 if catching_up else began + self.spec.commit_s - self._loop.time())
 
     async def _publish(self, outputs: list[Output]) -> None:
         routes = {route.address: route for route in self.spec.outputs}
@@ -277,11 +283,10 @@ class Term:
     async def _watch_store(self) -> None:
         """Write a snapshot when keys are rotated, so that no successor needs old ones. Return if the broker has lost data."""
         route = self.spec.name.journal
-        runtime = self._runtime
         keys = None
         while True:
             before = keys
-            keys = runtime.keyring.epochs.vector(route.addr.tokens, runtime.clock.now_ms())
+            keys = self._keyring.epochs.vector(route.addr.tokens, self._me.clock.now_ms())
             if before not in (None, keys):
                 self._journal.request_snapshot()
                 self._commit_in(0.0)

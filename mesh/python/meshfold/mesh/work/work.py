@@ -15,7 +15,9 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.base.supervised import Supervised
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -30,6 +32,7 @@ from meshfold.mesh.work.roster import Roster
 from meshfold.mesh.work.shuffle import WINDOW_BYTES
 from meshfold.mesh.work.task import TaskSpec, incomplete_input
 from meshfold.mesh.work.term import Term
+from meshfold.security import Keyring
 
 __all__ = ("TaskStatus", "Work")
 
@@ -65,7 +68,10 @@ class Work(Supervised):
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        records: Records,
         scope: Scope,
         durable: DurableRoutes,
         voters: VoterClient,
@@ -75,7 +81,9 @@ class Work(Supervised):
         options: ShareOptions,
     ) -> None:
         self.name = specs[0].name.work
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._records = records
         self._log = durable.log
         self._specs = specs
         self._keep = options.retention
@@ -88,16 +96,16 @@ class Work(Supervised):
         super().__init__(scope, self.name)
         self._outboxes = Outputs(durable, self._scope, self.name, self._outputs, options)
         self._taking_part = self._scope.child("taking part")
-        self._roster = Roster(voters, runtime.name, [spec.name for spec in specs])
+        self._roster = Roster(voters, me.name, [spec.name for spec in specs])
         self._wake = asyncio.Event()
         self._candidacies: dict[str, Candidacy] = {}
         for spec in specs:
-            candidate = Candidate(spec.name.election, electorate, runtime.clock.physical, lease_s)
-            copy = LocalCopy(
-                runtime, self._taking_part, self._log, durable.committer.store, spec.name.journal
-            )
+            candidate = Candidate(spec.name.election, electorate, me.clock.physical, lease_s)
+            copy = LocalCopy(me, self._taking_part, self._log, durable.committer.store, spec.name.journal)
             self._candidacies[spec.name.task] = Candidacy(
-                runtime,
+                me,
+                keyring,
+                records,
                 self._taking_part,
                 self._log,
                 spec,
@@ -140,26 +148,26 @@ class Work(Supervised):
         :raises WiringError: if the work was closed
         :raises Exception: the error that made the work fail on this node
         """
-        return Reply(self._wait_ready(timeout), self._runtime.loop)
+        return Reply(self._wait_ready(timeout), self._scope.loop)
 
     def close(self) -> Reply[None]:
         """Stop taking part. Other nodes take over without waiting for the leases to end. The state stays. Idempotent."""
-        return Reply(self._scope.close(), self._runtime.loop)
+        return Reply(self._scope.close(), self._scope.loop)
 
     def _why_not_ready(self) -> str:
-        return "; ".join(self._runtime.problems.lines()) or super()._why_not_ready()
+        return "; ".join(self._records.problems.lines()) or super()._why_not_ready()
 
     def _halt(self) -> None:
         """Hand the tasks over. The outputs that they have committed are still sent."""
         self._taking_part.close_soon()
 
     def _require_grants(self) -> None:
-        require_work(self._runtime.book, self._runtime.identity, self.name, Action.OWN)
+        require_work(self._trust.book, self._me.identity, self.name, Action.OWN)
         for route in self._inputs:
-            self._runtime.require(Action.META_READ, route)
-            self._runtime.require(Action.PAYLOAD_OPEN, route)
+            self._trust.require(Action.META_READ, route)
+            self._trust.require(Action.PAYLOAD_OPEN, route)
         for route in self._outputs:
-            self._runtime.require(Action.OWN, route)
+            self._trust.require(Action.OWN, route)
 
     async def _take_part(self) -> None:
         declared = False

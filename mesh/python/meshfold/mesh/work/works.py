@@ -9,7 +9,9 @@ from typing import Final
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.report import TaskRow
 from meshfold.mesh.rpc.election import MeshElectorate
 from meshfold.mesh.rpc.voter_client import VoterClient
@@ -18,6 +20,7 @@ from meshfold.mesh.store.routes import DurableRoutes
 from meshfold.mesh.work.task import STATE_BYTES_MAX, TaskSpec
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
+from meshfold.security import Keyring
 
 __all__ = ("Works",)
 
@@ -42,13 +45,19 @@ class Works:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        records: Records,
         scope: Scope,
         durable: DurableRoutes,
         voters: VoterClient,
         electorate: MeshElectorate,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._records = records
         self._durable = durable
         self._voters = voters
         self._electorate = electorate
@@ -69,7 +78,10 @@ class Works:
             if name in self._works:
                 raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
             self._works[name] = Work(
-                self._runtime,
+                self._me,
+                self._trust,
+                self._keyring,
+                self._records,
                 self._scope,
                 self._durable,
                 self._voters,

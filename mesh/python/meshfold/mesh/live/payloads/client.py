@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
-from meshfold.core import Event
+from meshfold.core import Event, Graph
 from meshfold.core.errors import (
     FrameRejected,
     MeshfoldError,
@@ -22,7 +22,7 @@ from meshfold.core.errors import (
 from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX, INDEX_BYTES_MAX, Fetch
 from meshfold.core.payloads.reference import Reference
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.security import Identity
@@ -45,12 +45,17 @@ class PayloadClient:
 
     def __init__(
         self,
-        runtime: Runtime,
+        node_name: str,
+        graph: Graph,
+        trust: MeshTrust,
         requester: Requester,
         find: Callable[[bytes], Awaitable[Identity | None]],
         stored: Place,
     ) -> None:
-        self._runtime = runtime
+        self._node_name = node_name
+        self._graph = graph
+        self._trust = trust
+        self._loop = asyncio.get_running_loop()
         self._requester = requester
         self._find = find
         self._stored = stored
@@ -58,7 +63,7 @@ class PayloadClient:
         self._lock = threading.Lock()
         self._running: set[concurrent.futures.Future[bytes]] = set()
         self._closed = False
-        runtime.graph.payloads.use_remote(self)
+        graph.payloads.use_remote(self)
 
     def check_thread(self) -> None:
         """Return if this thread may wait for another node.
@@ -77,13 +82,11 @@ class PayloadClient:
         return partial(self._wait, event, [], timeout_s)
 
     def _wait(self, event: Event[Any], places: list[Place], timeout_s: float, number: int) -> bytes:
-        closed = TransportClosed(f"node {self._runtime.name} was closed", address="", because="closed")
+        closed = TransportClosed(f"node {self._node_name} was closed", address="", because="closed")
         with self._lock:
             if self._closed:
                 raise closed
-            work = asyncio.run_coroutine_threadsafe(
-                self._fetch(event, places, number, timeout_s), self._runtime.loop
-            )
+            work = asyncio.run_coroutine_threadsafe(self._fetch(event, places, number, timeout_s), self._loop)
             self._running.add(work)
         try:
             return work.result()
@@ -95,7 +98,7 @@ class PayloadClient:
                 self._running.discard(work)
 
     async def _fetch(self, event: Event[Any], places: list[Place], number: int, timeout_s: float) -> bytes:
-        self._runtime.require(Action.PAYLOAD_OPEN, event.route)
+        self._trust.require(Action.PAYLOAD_OPEN, event.route)
         if not places:
             # Only files are stored.
             is_file = Reference.parse(event.payload_reference or "").root
@@ -111,7 +114,7 @@ class PayloadClient:
                 return data
 
     async def _ask_owner(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart:
-        owner = self._runtime.directory.lookup(event.producer) or await self._find(event.producer)
+        owner = self._trust.directory.lookup(event.producer) or await self._find(event.producer)
         if owner is None:
             raise TransportTimeout("it is not running", subject=event.route.text, timeout_s=timeout_s)
         return await self._requester.ask(owner, PAYLOAD, query, timeout_s)
@@ -120,7 +123,7 @@ class PayloadClient:
         self, event: Event[Any], places: list[Place], query: ChunkQuery, timeout_s: float
     ) -> ChunkPart:
         """Ask the places in turn. The one that answers is asked first for the next chunk."""
-        loop = self._runtime.loop
+        loop = self._loop
         because = "it is not running"
         # It doubles with each attempt, for slow links.
         ask_s = PAYLOAD.timeout_s
@@ -160,7 +163,7 @@ class PayloadClient:
 
     def close(self) -> None:
         """End all fetches with `TransportClosed`. Idempotent."""
-        self._runtime.graph.payloads.use_remote(None)
+        self._graph.payloads.use_remote(None)
         with self._lock:
             self._closed = True
             for work in self._running:

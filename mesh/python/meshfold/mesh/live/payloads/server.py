@@ -20,8 +20,10 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX, ChunkIndex
 from meshfold.core.payloads.reference import Reference
 from meshfold.core.ports import Decision
+from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.policy_sync import PolicySync
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold.mesh.protocol.subjects import GROUP
@@ -61,13 +63,17 @@ class PayloadServer:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        audit: AuditLog,
         responder: Responder,
         policy_sync: PolicySync,
         shared: Callable[[str], Route[Any] | None],
         in_grace: Callable[[Route[Any]], bool],
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._audit = audit
         self._policy_sync = policy_sync
         self._shared = shared
         self._in_grace = in_grace
@@ -78,11 +84,11 @@ class PayloadServer:
     async def _answer(self, sender: Identity, query: ChunkQuery) -> ChunkPart:
         address = Address.parse(query.route)
         self._policy_sync.require_fresh()
-        decision = authorize(self._runtime.book, sender, address, Reference.parse(query.reference))
+        decision = authorize(self._trust.book, sender, address, Reference.parse(query.reference))
         route = self._shared(address.text)
         if route is None:
             # Readers try again, because this node may just have started.
-            raise WouldBlock(f"{self._runtime.name} does not share {address.short}", route=address.short)
+            raise WouldBlock(f"{self._me.name} does not share {address.short}", route=address.short)
         if not self._in_grace(route):
             raise NoQuorum(
                 f"no voter has confirmed the policy within the grace period of {route.text}",
@@ -90,7 +96,7 @@ class PayloadServer:
                 group=GROUP,
             )
         if self._waiting >= WAITING_MAX:
-            raise WouldBlock(f"{self._runtime.name} is busy with other payloads", route=route.text)
+            raise WouldBlock(f"{self._me.name} is busy with other payloads", route=route.text)
         self._waiting += 1
         try:
             async with self._reads:
@@ -99,12 +105,12 @@ class PayloadServer:
             self._waiting -= 1
         part = self._within_budget(decision, data[query.offset :], route)
         if query.number == INDEX and not query.offset:
-            self._runtime.audit.note(sender.name, "open payload", route.text, True, query.reference)
+            self._audit.note(sender.name, "open payload", route.text, True, query.reference)
         return ChunkPart(part, query.offset + len(part) < len(data))
 
     def _read(self, route: Route[Any], query: ChunkQuery, decision: Decision) -> bytes:
         size_max = _limit(decision, CaveatKind.OPEN_BYTES)
-        fetch = self._runtime.graph.payloads.chunks(route, query.reference)
+        fetch = self._me.graph.payloads.chunks(route, query.reference)
         try:
             if size_max is not None and (size := ChunkIndex.parse(fetch(INDEX), route.text).size) > size_max:
                 raise TooLarge(
@@ -126,9 +132,9 @@ class PayloadServer:
     def _within_budget(self, decision: Decision, data: bytes, route: Route[Any]) -> bytes:
         limits = (_limit(decision, kind) for kind in (CaveatKind.BYTES_PER_S, CaveatKind.OPEN_BYTES))
         part = data[: min(limit for limit in (VALUE_BYTES_MAX, *limits) if limit is not None)]
-        now_ns = self._runtime.clock.mono_ns()
+        now_ns = self._me.clock.mono_ns()
         try:
-            self._runtime.budgets.spend(decision, events=0, size_bytes=len(part), now_ns=now_ns)
+            self._trust.budgets.spend(decision, events=0, size_bytes=len(part), now_ns=now_ns)
         except FrameRejected as error:
             raise WouldBlock(error.detail, route=route.text) from None
         return part

@@ -141,7 +141,7 @@ async def run_node(
             starting = None
             if on_ready is not None:
                 await on_ready(node)
-            heartbeats = node.session.heartbeats
+            heartbeats = node.session.presence.heartbeats
             try:
                 await app(node, stop)
             except Exception as error:

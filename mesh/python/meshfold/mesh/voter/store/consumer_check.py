@@ -5,18 +5,19 @@ It compares the broker's consumers with the grants, and remembers nothing. So a 
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import MeshfoldError
 from meshfold.core.model.registry import Action
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.member.enrolment.link_grants import carries
-from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.voter.credential_renewal import is_revoked, logged_grants
 from meshfold.mesh.voter.member_registry import PREFIX as MEMBERS
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.stream import Stream
-from meshfold.security import Grant, Identity
+from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import pattern_covers
 from meshfold.security.identity import SKEW_MS
 
@@ -29,8 +30,11 @@ CHECK_S: Final = 60.0
 class ConsumerCheck:
     """Checks the consumers at the voter that leads: when it begins to lead, after a revocation, on request, and regularly."""
 
-    def __init__(self, runtime: Runtime, log: RaftLog, catalog: Catalog, stream: Stream) -> None:
-        self._runtime = runtime
+    def __init__(
+        self, clock: HybridClock, book: GrantBook, log: RaftLog, catalog: Catalog, stream: Stream
+    ) -> None:
+        self._clock = clock
+        self._book = book
         self._log = log
         self._catalog = catalog
         self._stream = stream
@@ -45,15 +49,14 @@ class ConsumerCheck:
 
     async def run_if_due(self) -> None:
         """Check the consumers if that is due. Call it regularly. Raises as the log, and as `JetStream.request`."""
-        runtime = self._runtime
         term = self._catalog.leading_term()
         if term is None or self._catalog.head() is None:
             return
-        state = term, runtime.book.policy.epoch
-        if state == self._checked and runtime.loop.time() < self._due_at:
+        state = term, self._book.policy.epoch
+        if state == self._checked and asyncio.get_running_loop().time() < self._due_at:
             return
         self._checked = state
-        self._due_at = runtime.loop.time() + CHECK_S
+        self._due_at = asyncio.get_running_loop().time() + CHECK_S
         try:
             await self._check()
         except MeshfoldError:
@@ -77,12 +80,12 @@ class ConsumerCheck:
 
     async def _check_consumer(self, stream: str, consumer: str) -> None:
         reader = self._stream.reader_of(consumer)
-        if reader is None or ">" in _readable(self._runtime.book.grants_of(reader)):
+        if reader is None or ">" in _readable(self._book.grants_of(reader)):
             return
         subjects = await self._stream.consumer_subjects(stream, consumer)
         # The address follows mesh, class and site.
         addresses = [subject.split(".", 4)[-1] for subject in subjects]
-        if _may_follow(self._runtime.book.grants_of(reader), addresses):
+        if _may_follow(self._book.grants_of(reader), addresses):
             return
         # A voter that has just started does not have the grants of the log in its book.
         if not _may_follow(self._valid_in_log(reader), addresses):
@@ -92,12 +95,11 @@ class ConsumerCheck:
         member = self._log.state.values.get(MEMBERS + reader.hex())
         if member is None:
             return []
-        now_ms = self._runtime.clock.now_ms()
+        now_ms = self._clock.now_ms()
         return [
             grant
             for grant in logged_grants(self._log, Identity.parse(member.value).node_pub)
-            if now_ms <= grant.not_after_ms + SKEW_MS
-            and not is_revoked(grant, self._runtime.book.policy.revoked)
+            if now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, self._book.policy.revoked)
         ]
 
 

@@ -14,7 +14,8 @@ from typing import Final, TypeAlias
 
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import NotLeader
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.audit_log import AuditLog
+from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.stream import Stream
 
@@ -67,8 +68,19 @@ def _covers_any(pattern: Sequence[str], routes: Collection[str]) -> bool:
 class ForeignMessages:
     """The foreign messages that the leader of one term has found in one stream."""
 
-    def __init__(self, runtime: Runtime, catalog: Catalog, stream: Stream, name: str, term: int) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        node_name: str,
+        audit: AuditLog,
+        refusals: Refusals,
+        catalog: Catalog,
+        stream: Stream,
+        name: str,
+        term: int,
+    ) -> None:
+        self._node_name = node_name
+        self._audit = audit
+        self._refusals = refusals
         self._catalog = catalog
         self._stream = stream
         self._name = name
@@ -83,7 +95,7 @@ class ForeignMessages:
 
     def add(self, seq: int, subject: str) -> None:
         """Count a message as refused, and remember to remove it. The subject is empty if it could not be read."""
-        self._runtime.refusals.reject("header", "a foreign message in the stream")
+        self._refusals.reject("header", "a foreign message in the stream")
         self._waiting[seq] = _tokens(subject)
 
     async def remove(self, routes: Collection[str]) -> None:
@@ -108,7 +120,6 @@ class ForeignMessages:
             raise NotLeader("another voter has led meanwhile")
         removed = await self._stream.purge(self._name, pattern, end)
         if removed:
-            runtime = self._runtime
-            runtime.audit.note(
-                runtime.name, "store", pattern, False, "foreign messages were removed", count=removed
+            self._audit.note(
+                self._node_name, "store", pattern, False, "foreign messages were removed", count=removed
             )

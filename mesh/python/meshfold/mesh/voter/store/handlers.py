@@ -17,8 +17,11 @@ from meshfold.core.payloads.chunks import INDEX
 from meshfold.core.payloads.reference import Reference
 from meshfold.mesh.live.payloads.server import authorize
 from meshfold.mesh.member.authorization import grants_about, require_action, require_admin
+from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.enrolment.link_grants import carried, carries
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import JOURNALS, TaskName
 from meshfold.mesh.protocol.call import Nothing
 from meshfold.mesh.protocol.paging import PAGE_ROUTES_MAX
@@ -96,14 +99,27 @@ SEARCH_MAX: Final = 32
 class StoreHandlers:
     """The durable routes at one voter."""
 
-    def __init__(self, runtime: Runtime, handlers: Handlers, log: RaftLog) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        records: Records,
+        handlers: Handlers,
+        log: RaftLog,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._connection = connection
+        self._records = records
         self._catalog = Catalog(log)
-        self._stream = Stream(runtime)
-        self._revocations = RevocationTimes(runtime, self._catalog)
-        self._keeper = StreamKeeper(runtime, self._catalog, self._stream, self._revocations)
-        self._scrubber = Scrubber(runtime, self._keeper, self._stream)
-        self.consumer_check = ConsumerCheck(runtime, log, self._catalog, self._stream)
+        self._stream = Stream(me, connection)
+        self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
+        self._keeper = StreamKeeper(
+            me, trust, connection, records, self._catalog, self._stream, self._revocations
+        )
+        self._scrubber = Scrubber(me, connection, records.problems, self._keeper, self._stream)
+        self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
         self._consumers: dict[bytes, set[str]] = {}
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_FOLLOW, self.follow)
@@ -137,7 +153,7 @@ class StoreHandlers:
     def _require(self, sender: Identity, action: Action, route: str) -> Address:
         """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
         address = Address.parse(route)
-        book = self._runtime.book
+        book = self._trust.book
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         owns = any(one.actions & Action.OWN and matches(one.pattern, address) for one in held)
         if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
@@ -161,7 +177,7 @@ class StoreHandlers:
             return ledger.declared(text, sender.tag)
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
-        grants = sorted(self._runtime.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
+        grants = sorted(self._trust.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
         owning = [grant for grant in grants if any(one.actions & Action.OWN for one in grant.capabilities)]
         return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
 
@@ -190,7 +206,7 @@ class StoreHandlers:
         if known is not None:
             _check_fits(query, token, known)
         if query.token and (known is None or token.number > known.token):
-            check_leadership(query.proof, self._runtime.voters, sender.tag, token.election, token.number)
+            check_leadership(query.proof, self._trust.voters, sender.tag, token.election, token.number)
         schema: dict[str, object] = query.schema
         if len(msgspec.json.encode(schema)) > SCHEMA_BYTES_MAX:
             schema = {"name": str(schema.get("name"))[:200]}
@@ -208,7 +224,6 @@ class StoreHandlers:
 
     async def follow(self, sender: Identity, query: Follow) -> Following:
         """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
-        runtime = self._runtime
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
@@ -222,7 +237,8 @@ class StoreHandlers:
             since_ns = min(self._usage(one.text).newest.time_ns for one in addresses)
         for action in (Action.META_READ, Action.PAYLOAD_OPEN):
             since_ns = max(
-                since_ns, *(runtime.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses)
+                since_ns,
+                *(self._trust.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses),
             )
         seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
         subjects = sorted(self._stream.entries_subject(address.text) for address in addresses)
@@ -248,19 +264,18 @@ class StoreHandlers:
 
         :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which only the owner enforces
         """
-        runtime = self._runtime
         address = Address.parse(query.chunk.route)
         chunk = query.chunk
-        decision = authorize(runtime.book, sender, address, Reference.parse(chunk.reference))
+        decision = authorize(self._trust.book, sender, address, Reference.parse(chunk.reference))
         head = self._catalog.head()
         writer = self._catalog.writer(address.text, query.producer)
         if head is None or writer is None or decision.limits:
             raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
         if chunk.number == INDEX and not chunk.offset:
-            runtime.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
-        subject = runtime.subjects.chunk(chunk_id(query.producer, chunk), address)
+            self._records.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
+        subject = self._connection.subjects.chunk(chunk_id(query.producer, chunk), address)
         await self._stream.send_message(
-            head.stream, subject, query.after, f"{runtime.subjects.inbox(sender.tag)}.{query.inbox}"
+            head.stream, subject, query.after, f"{self._connection.subjects.inbox(sender.tag)}.{query.inbox}"
         )
         return ChunkWriter(writer.identity)
 
@@ -289,7 +304,7 @@ class StoreHandlers:
 
     async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
         """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""
-        book = self._runtime.book
+        book = self._trust.book
         held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
         patterns = {one.pattern for one in held if one.actions & Action.META_READ}
         patterns.update(carried(book.grants_of(sender.tag)))
@@ -309,7 +324,7 @@ class StoreHandlers:
         """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
         lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):
-            require_admin(self._runtime.book, sender, "check the store")
+            require_admin(self._trust.book, sender, "check the store")
         for route in {entry.route for entry in query.entries}:
             self._require(sender, Action.OWN, route)
         await self._keeper.check()
@@ -339,7 +354,7 @@ class StoreHandlers:
         name = ledger.head.stream
         signed = ledger.signed.seq
         after = query.after
-        subject = self._runtime.subjects.checkpoints(writer.tag, address)
+        subject = self._connection.subjects.checkpoints(writer.tag, address)
         signers = self._catalog.signers()
         for _ in range(SEARCH_MAX):
             message = await self._stream.message(name, seq=after + 1, next_by_subj=subject)
@@ -348,7 +363,7 @@ class StoreHandlers:
             after = message.seq
             with contextlib.suppress(FrameRejected):
                 found = StoreCheckpoint.parse(message.data)
-                found.verify(self._runtime.context.cluster, address, writer.node_pub, signers)
+                found.verify(self._me.context.cluster, address, writer.node_pub, signers)
                 if found.first_seq > query.seq:
                     break
                 if found.last_seq >= query.seq:
@@ -380,7 +395,7 @@ class StoreHandlers:
         :raises WiringError: if the route is not durable
         """
         address = Address.parse(query.route)
-        require_admin(self._runtime.book, sender, "purge a durable route", (address.text,))
+        require_admin(self._trust.book, sender, "purge a durable route", (address.text,))
         await self._catalog.lead()
         state = self._state(address.text)
         if state is None:
@@ -402,7 +417,7 @@ class StoreHandlers:
 
     async def store(self, sender: Identity, query: Nothing) -> StoreSummary:
         """Answer `durable_store`: the stream's settings and size."""
-        require_action(self._runtime.book, sender, Action.META_READ, "see the store")
+        require_action(self._trust.book, sender, Action.META_READ, "see the store")
         name = await self._stream.find()
         head = self._catalog.head()
         routes = len(self._catalog.routes())

@@ -16,7 +16,10 @@ from msgspec import structs
 
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, NotLeader, StoreDamaged
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.mesh.voter.store.catalog import Catalog, Head
@@ -42,9 +45,19 @@ class StreamKeeper:
     """Keeps the stream of a mesh. It sends nothing until a route is durable."""
 
     def __init__(
-        self, runtime: Runtime, catalog: Catalog, stream: Stream, revocations: RevocationTimes
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        records: Records,
+        catalog: Catalog,
+        stream: Stream,
+        revocations: RevocationTimes,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._connection = connection
+        self._records = records
         self._catalog = catalog
         self._stream = stream
         self._revocations = revocations
@@ -88,7 +101,7 @@ class StreamKeeper:
             head = self._catalog.head()
             name = await self._stream.find()
             if ledger is None:
-                await self._catalog.put_signer(self._runtime.keys.node_pub)
+                await self._catalog.put_signer(self._me.keys.node_pub)
                 if head is not None:
                     ledger = self._open(head, term)
             if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
@@ -99,7 +112,17 @@ class StreamKeeper:
             yield ledger
 
     def _open(self, head: Head, term: int) -> Ledger:
-        return Ledger(self._runtime, self._catalog, self._stream, self._revocations, head, term)
+        return Ledger(
+            self._me,
+            self._trust,
+            self._connection.subjects,
+            self._records,
+            self._catalog,
+            self._stream,
+            self._revocations,
+            head,
+            term,
+        )
 
     async def _begin(self, name: str | None, last: Head | None) -> Head:
         """Begin a generation."""
@@ -107,20 +130,20 @@ class StreamKeeper:
         name = name or await self._stream.create(reserved)
         head = Head(name, os.urandom(8).hex())
         if last is not None:
-            cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._runtime.clock.now_ms() * 10**6)
+            cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)
             head = structs.replace(
                 head, losses=last.losses + 1, after_ms=last.after_ms, cleaned_ns=cleaned_ns
             )
         await self._catalog.put_head(head)
         if last is not None:
             what = "the broker has lost stored events; their producers store them again"
-            _log.warning("%s: %s", self._runtime.name, what)
-            self._runtime.audit.note(self._runtime.name, "store", name, False, what)
+            _log.warning("%s: %s", self._me.name, what)
+            self._records.audit.note(self._me.name, "store", name, False, what)
         return head
 
     async def run(self) -> None:
         """Keep the stream whenever this voter leads, until cancelled."""
-        problems = self._runtime.problems
+        problems = self._records.problems
         while True:
             try:
                 if self._catalog.leading_term() is not None and self._catalog.head() is not None:
@@ -134,12 +157,11 @@ class StreamKeeper:
 
     def _report(self, error: MeshfoldError) -> None:
         if not isinstance(error, NotLeader):
-            self._runtime.problems.report(PROBLEM, f"durable routes are not kept: {error}")
+            self._records.problems.report(PROBLEM, f"durable routes are not kept: {error}")
 
     async def _keep(self, ledger: Ledger) -> None:
         """Count messages until the ledger is replaced."""
-        runtime = self._runtime
-        loop = self._runtime.loop
+        loop = asyncio.get_running_loop()
 
         async def create(inbox: str, after: Anchor) -> Following:
             if self.current is ledger:
@@ -150,11 +172,19 @@ class StreamKeeper:
             name = ledger.head.stream
             return Following(
                 await self._stream.consume(
-                    name, runtime.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
+                    name, self._me.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
                 )
             )
 
-        reader = EntryReader(runtime, self._stream.jetstream, create, ledger.counted, windowed=True)
+        reader = EntryReader(
+            self._me,
+            self._connection,
+            self._records.problems,
+            self._stream.jetstream,
+            create,
+            ledger.counted,
+            windowed=True,
+        )
         settled = checked = loop.time()
         try:
             while self.current is ledger:
@@ -183,13 +213,11 @@ class StreamKeeper:
                 if check:
                     # The earlier of two clocks, so that one wrong clock removes nothing.
                     broker_ns = (await self._stream.info(ledger.head.stream)).now_ns
-                    await ledger.expire(
-                        set(ledger.routes), min(broker_ns, self._runtime.clock.now_ms() * 10**6)
-                    )
+                    await ledger.expire(set(ledger.routes), min(broker_ns, self._me.clock.now_ms() * 10**6))
                 await ledger.settle()
                 if check:
                     await ledger.save()
-            self._runtime.problems.clear(PROBLEM)
+            self._records.problems.clear(PROBLEM)
         except MeshfoldError as error:
             # Counting goes on: in a full store it finds what can be removed.
             self._report(error)

@@ -8,6 +8,7 @@ A message is counted only if its writer was entitled to store it. All others are
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import hashlib
 from collections import OrderedDict, deque
@@ -18,9 +19,12 @@ from msgspec import structs
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import is_mirror
 from meshfold.mesh.protocol.store import Anchor, Declared
+from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.store.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.store.entry_reader import Delivery
 from meshfold.mesh.voter.store.catalog import Catalog, Head
@@ -76,14 +80,20 @@ class Ledger:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
+        subjects: Subjects,
+        records: Records,
         catalog: Catalog,
         stream: Stream,
         revocations: RevocationTimes,
         head: Head,
         term: int,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
+        self._subjects = subjects
+        self._loop = asyncio.get_running_loop()
         self._catalog = catalog
         self._stream = stream
         self.head = head
@@ -95,7 +105,7 @@ class Ledger:
         #: up to here, all foreign messages are removed as well
         self._settled = _Place(head.counted, head.after_ms)
         self._times = StoreTimes(head.after_ms)
-        self._owners = Owners(runtime, catalog, revocations)
+        self._owners = Owners(me.clock, trust.directory, trust.book, catalog, revocations)
         self._signers = set(map(tag_of, catalog.signers()))
         self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
         self._unsigned_count = 0
@@ -105,7 +115,9 @@ class Ledger:
         self._signed_before: dict[tuple[Address, bytes], int] = {}
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
-        self._foreign = ForeignMessages(runtime, catalog, stream, head.stream, term)
+        self._foreign = ForeignMessages(
+            me.name, records.audit, records.refusals, catalog, stream, head.stream, term
+        )
         #: the routes that this round of checks has not reached
         self._unchecked: list[str] = []
         self._unsaved: set[str] = set()
@@ -169,16 +181,14 @@ class Ledger:
         """
         if key not in self._signed_before:
             address, tag = key
-            subject = self._runtime.subjects.checkpoints(tag, address)
+            subject = self._subjects.checkpoints(tag, address)
             message = await self._stream.message(self.head.stream, last_by_subj=subject)
             self._signed_before[key] = 0
             if message is not None:
                 with contextlib.suppress(FrameRejected):
                     checkpoint = StoreCheckpoint.parse(message.data)
                     producer = checkpoint.producer_pub
-                    checkpoint.verify(
-                        self._runtime.context.cluster, address, producer, self._catalog.signers()
-                    )
+                    checkpoint.verify(self._me.context.cluster, address, producer, self._catalog.signers())
                     if tag_of(producer) == tag and checkpoint.last_seq < message.seq:
                         self._signed_before[key] = checkpoint.last_seq
         return self._signed_before[key]
@@ -238,7 +248,7 @@ class Ledger:
         if len(refused) >= DIGESTS_MAX:
             self._discard(refused)
         before = _Place(self.counted, self._times.after_ms)
-        refused.append(_Refused(message, label, before, self._runtime.loop.time() + REGRANTED_NS / 1e9))
+        refused.append(_Refused(message, label, before, self._loop.time() + REGRANTED_NS / 1e9))
 
     def _discard(self, refused: deque[_Refused]) -> None:
         """Give up the oldest of these entries."""
@@ -249,7 +259,7 @@ class Ledger:
         """Remove foreign messages and what exceeds a size or count, then store the checkpoints that are due."""
         self.urgent = False
         for key, refused in list(self._refused.items()):
-            while refused and refused[0].remove_at <= self._runtime.loop.time():
+            while refused and refused[0].remove_at <= self._loop.time():
                 self._discard(refused)
             if not refused:
                 del self._refused[key]
@@ -268,14 +278,14 @@ class Ledger:
         )
 
     async def _sign(self, address: Address, tag: bytes, entries: list[tuple[int, bytes]]) -> None:
-        runtime = self._runtime
+        me = self._me
         writer = self._catalog.writer(address.text, tag)
         if writer is not None and address.text in self.routes:
-            node_pub = (runtime.directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
-            record = StoreCheckpoint.sign(runtime.keys, runtime.context.cluster, address, node_pub, entries)
-            declared = self.declared(address.text, runtime.identity.tag)
+            node_pub = (self._trust.directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
+            record = StoreCheckpoint.sign(me.keys, me.context.cluster, address, node_pub, entries)
+            declared = self.declared(address.text, me.identity.tag)
             await self._stream.jetstream.store(
-                runtime.subjects.checkpoints(tag, address), record, 0, declared, CALL_S
+                self._subjects.checkpoints(tag, address), record, 0, declared, CALL_S
             )
 
     async def expire(self, addresses: set[str], now_ns: int) -> None:
@@ -297,7 +307,7 @@ class Ledger:
     async def _purge(self, address: str) -> None:
         usage = self.usage(address)
         await self._catalog.put_usage(address, usage)
-        pattern = self._runtime.subjects.pattern("*", address, own_site=False)
+        pattern = self._subjects.pattern("*", address, own_site=False)
         await self._stream.purge(self.head.stream, pattern, usage.floor_seq)
         self._unpurged.discard(address)
 
@@ -333,11 +343,11 @@ class Ledger:
         """Whether the stream has the last message that was counted, and the entries of a route; with None, of the next routes in turn."""
         name = self.head.stream
         counted = self.counted
-        asked_ms = self._runtime.clock.now_ms()
+        asked_ms = self._me.clock.now_ms()
         info = await self._stream.info(name)
         if self.damaged or info.state.last_seq < counted.seq:
             return False
-        self._times.observe(info, asked_ms, self._runtime.clock.now_ms())
+        self._times.observe(info, asked_ms, self._me.clock.now_ms())
         self._times.reach(counted.seq)
         if not await self._has_entries(self._next_to_check() if address is None else [address]):
             return False

@@ -9,11 +9,12 @@ from typing import Final
 
 from meshfold.core import Address
 from meshfold.core.model.registry import Action
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.store.proofs import learn_writer
 from meshfold.mesh.voter.store.catalog import Catalog
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
-from meshfold.security import Grant, Identity
+from meshfold.security import Grant, GrantBook, Identity
 from meshfold.security.capability import matches
 from meshfold.security.identity import SKEW_MS
 
@@ -26,21 +27,30 @@ ENDS_MAX: Final = 4096
 class Owners:
     """The owners of durable routes, for the leader of one term. Times are in ms since 1970."""
 
-    def __init__(self, runtime: Runtime, catalog: Catalog, revocations: RevocationTimes) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        clock: HybridClock,
+        directory: Directory,
+        book: GrantBook,
+        catalog: Catalog,
+        revocations: RevocationTimes,
+    ) -> None:
+        self._clock = clock
+        self._directory = directory
+        self._book = book
         self._catalog = catalog
         self._revocations = revocations
         #: by route and writer: the writer's standing in the grant book, and the end that was computed for it
         self._ends: dict[tuple[Address, bytes], tuple[object, int]] = {}
         # A voter that was away may lead before it has been sent the newest policy.
         policy = catalog.policy()
-        if policy is not None and policy.epoch > runtime.book.policy.epoch:
-            runtime.book.set_policy(policy)
+        if policy is not None and policy.epoch > book.policy.epoch:
+            book.set_policy(policy)
         revocations.notice()
 
     def owned(self, address: Address, tag: bytes, at_ms: int) -> bool:
         """Whether a writer owns the route now, or had not lost it yet at a time."""
-        book = self._runtime.book
+        book = self._book
         if book.probe(tag, Action.OWN, address).allowed:
             return True
         known = self._ends.get((address, tag))
@@ -57,7 +67,7 @@ class Owners:
         if writer is None:
             return 0
         # The writer may have stopped before this voter started, and its grants may have been renewed since it declared the route.
-        learn_writer(self._runtime, writer)
+        learn_writer(self._clock, self._directory, self._book, writer)
         grants = [*map(Grant.parse, writer.grants), *self._catalog.grants_of(Identity.parse(writer.identity))]
         return max((self._end_of(grant) for grant in grants if _gives(grant, address)), default=0)
 

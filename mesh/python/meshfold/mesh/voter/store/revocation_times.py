@@ -10,9 +10,10 @@ import asyncio
 
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import NotLeader
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.voter.policy_rules import ENDED_MS
 from meshfold.mesh.voter.store.catalog import Catalog
+from meshfold.security import GrantBook
 
 __all__ = ("RevocationTimes",)
 
@@ -20,8 +21,9 @@ __all__ = ("RevocationTimes",)
 class RevocationTimes:
     """The times at one voter, in ms since 1970. Nothing is saved in a mesh without durable routes."""
 
-    def __init__(self, runtime: Runtime, catalog: Catalog) -> None:
-        self._runtime = runtime
+    def __init__(self, clock: HybridClock, book: GrantBook, catalog: Catalog) -> None:
+        self._clock = clock
+        self._book = book
         self._catalog = catalog
         #: when this voter first saw each revocation of the policy
         self._seen_ms: dict[bytes, int] = {}
@@ -29,15 +31,15 @@ class RevocationTimes:
 
     def notice(self) -> None:
         """Date the new revocations of the policy, and save them soon."""
-        now_ms = self._runtime.clock.now_ms()
-        self._seen_ms = {item: self._seen_ms.get(item, now_ms) for item in self._runtime.book.policy.revoked}
+        now_ms = self._clock.now_ms()
+        self._seen_ms = {item: self._seen_ms.get(item, now_ms) for item in self._book.policy.revoked}
         self._due.set()
 
     def revoked_ms(self, item: bytes) -> int | None:
         """Return when the hash of a link or a public key was revoked, or None if it was not."""
         if (saved_ms := self._catalog.revoked_ms(item)) is not None:
             return saved_ms
-        if item in self._runtime.book.policy.revoked and item not in self._seen_ms:
+        if item in self._book.policy.revoked and item not in self._seen_ms:
             self.notice()
         return self._seen_ms.get(item)
 
@@ -56,6 +58,6 @@ class RevocationTimes:
         for item in seen_ms.keys() - saved:
             await self._catalog.put_revoked_ms(item, seen_ms[item])
         # The policy drops a revocation `ENDED_MS` after its grant has expired. All that is left to count is younger than that.
-        if self._runtime.clock.now_ms() - head.after_ms < ENDED_MS // 2:
-            for item in saved - self._runtime.book.policy.revoked:
+        if self._clock.now_ms() - head.after_ms < ENDED_MS // 2:
+            for item in saved - self._book.policy.revoked:
                 await self._catalog.remove_revoked_ms(item)

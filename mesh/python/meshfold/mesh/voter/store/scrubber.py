@@ -13,7 +13,9 @@ from typing import Final
 
 from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import MeshfoldError, StoreDamaged
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.core.model.problems import Problems
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor, Following
 from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.mesh.voter.store.keeper import StreamKeeper
@@ -35,8 +37,17 @@ IDLE_BEATS: Final = 2
 class Scrubber:
     """Marks the ledger as damaged if entries are missing. The keeper then begins a new generation."""
 
-    def __init__(self, runtime: Runtime, keeper: StreamKeeper, stream: Stream) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        me: ThisNode,
+        connection: BrokerConnection,
+        problems: Problems,
+        keeper: StreamKeeper,
+        stream: Stream,
+    ) -> None:
+        self._me = me
+        self._connection = connection
+        self._problems = problems
         self._keeper = keeper
         self._stream = stream
         self._due: set[str] = set()
@@ -49,7 +60,7 @@ class Scrubber:
 
     async def run(self) -> None:
         """Check routes while this voter leads, until cancelled."""
-        loop = self._runtime.loop
+        loop = asyncio.get_running_loop()
         all_at = loop.time() + EVERY_S
         while True:
             await wait_for_event(self._wake, all_at - loop.time())
@@ -93,16 +104,17 @@ class Scrubber:
         return all(left <= 0 or start < usage.floor_seq for start, left in zip(starts, missing, strict=False))
 
     def _reader(self, ledger: Ledger, address: str) -> EntryReader:
-        runtime = self._runtime
         name = ledger.head.stream
         subjects = [self._stream.entries_subject(address)]
 
         async def create(inbox: str, after: Anchor) -> Following:
             if self._keeper.current is not ledger:
                 raise StoreDamaged("the ledger was replaced")
-            tag = runtime.identity.tag
+            tag = self._me.identity.tag
             return Following(
                 await self._stream.consume(name, tag, inbox, subjects, seq=after.seq + 1, headers_only=True)
             )
 
-        return EntryReader(runtime, self._stream.jetstream, create, Anchor())
+        return EntryReader(
+            self._me, self._connection, self._problems, self._stream.jetstream, create, Anchor()
+        )

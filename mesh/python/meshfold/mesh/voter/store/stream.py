@@ -20,7 +20,8 @@ import msgspec
 
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import StoreUnavailable, TransportTimeout
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.store import Anchor
 from meshfold.mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
 from meshfold.mesh.store.jetstream import NO_CONSUMER, NO_MESSAGE, JetStream, not_enabled
@@ -167,23 +168,25 @@ class Stream:
     A new stream has a new name, and writers name the stream that they expect. So none of them continues in an empty one unawares.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
-        self.jetstream = JetStream(runtime)
+    def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
+        self._me = me
+        self._connection = connection
+        self._loop = asyncio.get_running_loop()
+        self.jetstream = JetStream(me, connection)
         self._degraded_until = 0.0
         #: the server does not list them
         self._direct: set[str] = set()
 
     @property
     def _degraded(self) -> bool:
-        return self._runtime.loop.time() < self._degraded_until
+        return self._loop.time() < self._degraded_until
 
     @property
     def _subjects(self) -> list[str]:
-        return [self._runtime.subjects.every(one) for one in ("s", "sc", "sp")]
+        return [self._connection.subjects.every(one) for one in ("s", "sc", "sp")]
 
     async def _call(self, what: str, kind: type[T], **body: object) -> T:
-        transport = self._runtime.transport
+        transport = self._connection.transport
         try:
             return await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), kind, CALL_S)
         except TransportTimeout:
@@ -193,7 +196,7 @@ class Stream:
 
     async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Make a call that a reader waits for. It must be idempotent."""
-        if not self._runtime.transport.server.get("cluster"):
+        if not self._connection.transport.server.get("cluster"):
             return await call()
 
         async def later(seconds: float) -> T:
@@ -206,7 +209,7 @@ class Stream:
             async with asyncio.timeout(PROMPT_S):
                 return await call()
         except (TimeoutError, TransportTimeout, StoreUnavailable) as error:
-            self._degraded_until = self._runtime.loop.time() + DEGRADED_S
+            self._degraded_until = self._loop.time() + DEGRADED_S
             self._direct.clear()
             raise _malformed(str(error) or "the cluster is slow") from None
 
@@ -228,23 +231,22 @@ class Stream:
 
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
-        found = await self._call("STREAM.NAMES", _Answer, subject=self._runtime.subjects.every("s"))
+        found = await self._call("STREAM.NAMES", _Answer, subject=self._connection.subjects.every("s"))
         return found.streams[0] if found.streams else None
 
     async def create(self, reserved_bytes: int) -> str:
         """Create the stream with space for routes of this size in all, and return its name."""
-        runtime = self._runtime
         name = f"MF_{os.urandom(8).hex().upper()}"
         await self._call(
             f"STREAM.CREATE.{name}",
             _Answer,
             name=name,
-            description=f"durable routes of the mesh {runtime.context.mesh}",
+            description=f"durable routes of the mesh {self._me.context.mesh}",
             subjects=self._subjects,
             storage="file",
             discard="new",
             max_bytes=_with_spare(reserved_bytes),
-            num_replicas=REPLICAS if runtime.transport.server.get("cluster") else 1,
+            num_replicas=REPLICAS if self._connection.transport.server.get("cluster") else 1,
         )
         return name
 
@@ -268,7 +270,7 @@ class Stream:
 
     def entries_subject(self, address: str) -> str:
         """The subject of a route's entries."""
-        return self._runtime.subjects.pattern("s", address, own_site=True)
+        return self._connection.subjects.pattern("s", address, own_site=True)
 
     async def _info(self, name: str, subject: str) -> StreamInfo:
         info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subject)
@@ -283,7 +285,7 @@ class Stream:
     async def send_message(self, name: str, subject: str, after: int, inbox: str) -> None:
         """Let the server send the next message of a subject to the inbox of another node."""
         body = msgspec.json.encode({"seq": after + 1, "next_by_subj": subject})
-        await self._runtime.transport.publish(f"$JS.API.STREAM.MSG.GET.{name}", body, reply=inbox)
+        await self._connection.transport.publish(f"$JS.API.STREAM.MSG.GET.{name}", body, reply=inbox)
 
     async def delete(self, name: str, seq: int) -> None:
         """Remove a message, if it is there."""
@@ -323,7 +325,7 @@ class Stream:
         consumer = self.consumer_name(reader, inbox)
         config: dict[str, object] = {
             "name": consumer,
-            "deliver_subject": f"{self._runtime.subjects.inbox(reader)}.{inbox}",
+            "deliver_subject": f"{self._connection.subjects.inbox(reader)}.{inbox}",
             "ack_policy": "none",
             "flow_control": True,
             "idle_heartbeat": int(HEARTBEAT_S * 10**9),

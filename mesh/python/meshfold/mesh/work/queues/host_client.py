@@ -10,7 +10,8 @@ from typing import Final, NoReturn
 from meshfold.consensus import Electorate, Leadership
 from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.directory import Directory
+from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.work_names import TaskName
 from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold.mesh.protocol.queues import QUEUE_REDRIVE, QUEUE_SHOW, TASK, QueueSnapshot, Redrive, ShowQueue
@@ -35,7 +36,8 @@ class HostClient:
     def __init__(
         self,
         name: str,
-        runtime: Runtime,
+        me: ThisNode,
+        directory: Directory,
         requester: Requester,
         responder: Responder,
         electorate: Electorate,
@@ -43,7 +45,8 @@ class HostClient:
     ) -> None:
         self._name = name
         self._election = TaskName(name, TASK).election
-        self._runtime = runtime
+        self._me = me
+        self._directory = directory
         self._requester = requester
         self._responder = responder
         self._electorate = electorate
@@ -80,14 +83,13 @@ class HostClient:
             ) from None
 
     async def _ask_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
-        runtime = self._runtime
         host = self._host = self._host or await self._electorate.current(self._election)
         if host is None:
             raise self._no_host()
         tag = bytes.fromhex(host.leader_id)
-        if tag == runtime.identity.tag and not runtime.quiet:
+        if tag == self._me.identity.tag and not self._me.quiet:
             return await self._responder.answer_self(call, request)
-        identity = runtime.directory.lookup(tag) or await self._find(tag)
+        identity = self._directory.lookup(tag) or await self._find(tag)
         if identity is None:
             raise self._no_host()
         return await first_of(self._requester.ask(identity, call, request), self._watch(host))

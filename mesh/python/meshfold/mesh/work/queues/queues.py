@@ -9,7 +9,8 @@ from meshfold.consensus import Electorate
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.work.queues.host_client import HostClient
@@ -32,23 +33,36 @@ class Queues:
 
     def __init__(
         self,
-        runtime: Runtime,
+        me: ThisNode,
+        trust: MeshTrust,
         scope: Scope,
         requester: Requester,
         responder: Responder,
         electorate: Electorate,
         find: Callable[[bytes], Awaitable[Identity | None]],
     ) -> None:
-        self._runtime = runtime
-        self._parts = (runtime, requester, responder, electorate, find)
-        self._server = QueueServer(runtime, responder)
+        self._me = me
+        self._trust = trust
+        self._requester = requester
+        self._responder = responder
+        self._electorate = electorate
+        self._find = find
+        self._server = QueueServer(me.name, trust.book, responder)
         self._queues: dict[str, WorkQueue[Any]] = {}
         self._scope = scope.child("consumers")
         scope.defer(self._close_all)
 
     def host_of(self, name: str) -> HostClient:
         """Return a connection to the host of a queue."""
-        return HostClient(name, *self._parts)
+        return HostClient(
+            name,
+            self._me,
+            self._trust.directory,
+            self._requester,
+            self._responder,
+            self._electorate,
+            self._find,
+        )
 
     def declare(
         self, settings: QueueSettings, start: Callable[[list[TaskSpec]], Work] | None
@@ -63,7 +77,7 @@ class Queues:
         work = None if start is None else start([queue_spec(settings)])
         if work is not None:
             self._server.hosted[name] = work
-        self._queues[name] = WorkQueue(self._runtime, self._scope, self.host_of(name), settings, work)
+        self._queues[name] = WorkQueue(self._me, self._trust, self._scope, self.host_of(name), settings, work)
         return self._queues[name]
 
     async def _close_all(self) -> None:

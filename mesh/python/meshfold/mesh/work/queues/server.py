@@ -11,7 +11,6 @@ from msgspec import structs
 from meshfold.core.errors import GrantDenied, NotLeader, SchemaMismatch
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
-from meshfold.mesh.member.runtime import Runtime
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.protocol.call import NOTHING, Nothing
 from meshfold.mesh.protocol.queues import (
@@ -35,7 +34,7 @@ from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.work.queues.queue_task import QueueTask
 from meshfold.mesh.work.term import Term
 from meshfold.mesh.work.work import Work
-from meshfold.security import Identity
+from meshfold.security import GrantBook, Identity
 
 __all__ = ("QueueServer",)
 
@@ -48,8 +47,9 @@ POLL_S: Final = 0.5
 class QueueServer:
     """Checks grants, passes queries to their queues, and answers after the commit."""
 
-    def __init__(self, runtime: Runtime, responder: Responder) -> None:
-        self._runtime = runtime
+    def __init__(self, node_name: str, book: GrantBook, responder: Responder) -> None:
+        self._node_name = node_name
+        self._book = book
         #: the queues for which this node is a candidate
         self.hosted: dict[str, Work] = {}
         responder.serve(QUEUE_LEASE, self._lease)
@@ -62,17 +62,17 @@ class QueueServer:
         work = self.hosted.get(name)
         term = None if work is None else work.term(TASK)
         if term is None or not isinstance(term.task, QueueTask):
-            raise NotLeader(f"{self._runtime.name} does not run {name[:60]}", group=name, leader=None)
+            raise NotLeader(f"{self._node_name} does not run {name[:60]}", group=name, leader=None)
         term.step()
         return term, term.task
 
     def _of_consumer(self, sender: Identity, query: Query) -> Query:
         """Check a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
-        require_work(self._runtime.book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
+        require_work(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
 
     def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
-        book = self._runtime.book
+        book = self._book
         jobs = task.settings.jobs
         decision = book.require(sender.tag, Action.PAYLOAD_OPEN, jobs.addr)
         if decision.limits or book.opens_since(sender.tag, Action.PAYLOAD_OPEN, jobs.addr):
@@ -90,7 +90,7 @@ class QueueServer:
         self._require_jobs(sender, task)
         if not task.settings.schemas.startswith(query.schemas):
             raise SchemaMismatch(
-                f"{self._runtime.name} runs {query.queue} with other schemas for jobs or results",
+                f"{self._node_name} runs {query.queue} with other schemas for jobs or results",
                 fix="declare the queue in the same way on all nodes",
                 route=task.settings.jobs.text,
             )
@@ -122,12 +122,12 @@ class QueueServer:
 
     async def _show(self, sender: Identity, query: ShowQueue) -> QueueSnapshot:
         # The voters ask for the same grant before they list the names of queues.
-        require_action(self._runtime.book, sender, Action.META_READ, "see queues")
+        require_action(self._book, sender, Action.META_READ, "see queues")
         _, task = self._running(query.queue)
-        book = self._runtime.book
+        book = self._book
         jobs = task.settings.jobs.addr
         book.require(sender.tag, Action.META_READ, jobs)
-        snapshot = task.snapshot(self._runtime.name)
+        snapshot = task.snapshot(self._node_name)
         try:
             self._require_jobs(sender, task)
         except GrantDenied:
@@ -137,7 +137,7 @@ class QueueServer:
         return snapshot
 
     async def _redrive(self, sender: Identity, query: Redrive) -> Redriven:
-        require_work(self._runtime.book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         term, task = self._running(query.queue)
         count = task.redrive(
             f"{sender.name}/redrive/{query.request}", None if query.jobs is None else set(query.jobs)

@@ -12,7 +12,8 @@ from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.member.runtime import Runtime
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.member.work_names import require_work
 from meshfold.mesh.protocol.queues import JOBS_MAX, MemberQuery, QueueSnapshot
 from meshfold.mesh.work.queues.consumer import QueueConsumer
@@ -32,9 +33,16 @@ class WorkQueue(Generic[T]):
     """A queue of jobs across nodes. Made by `Node.queue`."""
 
     def __init__(
-        self, runtime: Runtime, scope: Scope, host: HostClient, settings: QueueSettings, work: Work | None
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        host: HostClient,
+        settings: QueueSettings,
+        work: Work | None,
     ) -> None:
-        self._runtime = runtime
+        self._me = me
+        self._trust = trust
         self._scope = scope
         self._host = host
         self._settings = settings
@@ -58,10 +66,9 @@ class WorkQueue(Generic[T]):
         :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
         :raises WiringError: for a prefetch out of range, more than 16 consumers on this node, or if the queue is closed
         """
-        runtime = self._runtime
         settings = self._settings
-        require_work(runtime.book, runtime.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
-        runtime.require(Action.PAYLOAD_OPEN, settings.jobs)
+        require_work(self._trust.book, self._me.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
+        self._trust.require(Action.PAYLOAD_OPEN, settings.jobs)
         if not 0 <= prefetch <= JOBS_MAX:
             raise WiringError(f"prefetch cannot be {prefetch}", fix=f"use 0 to {JOBS_MAX}", item="prefetch")
         member = f"{name[:64]}-{secrets.token_hex(6)}"
@@ -86,7 +93,7 @@ class WorkQueue(Generic[T]):
         :raises TransportTimeout: if no node runs the queue
         :raises GrantDenied: without META_READ on the jobs
         """
-        return Reply(self._host.snapshot(timeout), self._runtime.loop)
+        return Reply(self._host.snapshot(timeout), self._scope.loop)
 
     def redrive(self, jobs: Iterable[str] | None = None, *, timeout: float = 10.0) -> Reply[int]:
         """Deliver dead letters again, with the same ids, to the groups in which they failed. Return their number.
@@ -98,11 +105,11 @@ class WorkQueue(Generic[T]):
         :raises TransportTimeout: if no node runs the queue, or it is still full from the last redrive
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
-        return Reply(self._host.redrive(jobs, timeout), self._runtime.loop)
+        return Reply(self._host.redrive(jobs, timeout), self._scope.loop)
 
     def close(self) -> Reply[None]:
         """Close this node's consumers, and let another node run the queue. Its jobs stay. Idempotent."""
-        return Reply(self._close(), self._runtime.loop)
+        return Reply(self._close(), self._scope.loop)
 
     async def _close(self) -> None:
         with self._lock:
