@@ -207,21 +207,24 @@ class _Tables:
     def _traces(self) -> dict[str, str]:
         return self._recorder.recent_traces()
 
+    def _direction(self, route: Route[Any]) -> Literal["local", "share", "read"]:
+        if route.address in self._bridges.outgoing:
+            return "share"
+        if route.text in self._task_directions:
+            return self._task_directions[route.text]
+        return "read" if route.text in self._readers else "local"
+
     def _route_rows(self, name: str) -> list[RouteRow]:
         route = self._routes.get(name)
         if route is None:
             return []
-        direction: Literal["local", "share", "read"] = "read" if name in self._readers else "local"
-        direction = (
-            "share" if route.address in self._bridges.outgoing else self._task_directions.get(name, direction)
-        )
         known = ((graph.flow, graph.flow.route(route.tag)) for graph in self._graphs)
         row = RouteRow(
             route=name,
             address=route.address,
             schema_id=route.schema.id.hex(),
             secrecy=route.secrecy,
-            direction=direction,
+            direction=self._direction(route),
             live=self._bridges.shared(route.address) is not None,
             published=sum(flow.published(own) for flow, own in known if own is not None),
         )
