@@ -116,7 +116,7 @@ async def _vote(name: str, context: str) -> None:
         ended = asyncio.ensure_future(asyncio.to_thread(sys.stdin.read))
         term = 0
         while not ended.done():
-            control = node.session.voter.control
+            control = node._running().voter.control
             if control is not None and control.leads and control.log.status().term != term:
                 term = control.log.status().term
                 say(str(time.monotonic()))

@@ -69,7 +69,7 @@ async def _meshfold(setup: Setup) -> AsyncGenerator[Link]:
 @contextlib.asynccontextmanager
 async def _nats(setup: Setup) -> AsyncGenerator[Link]:
     """Plain nats-py over the same server."""
-    context = setup.node.session.me.context
+    context = setup.node.admin.context
     key = Ed25519PrivateKey.generate()
     arrived = setup.arrived
     assert context.authority_dir is not None

@@ -61,8 +61,8 @@ def _freeze(node: Node, work: Work, stack: ExitStack) -> float:
     frozen = threading.Event()
     thawed = threading.Event()
     stack.callback(thawed.set)
-    node.session.scope.loop.call_soon_threadsafe(frozen.set)
-    node.session.scope.loop.call_soon_threadsafe(thawed.wait)
+    node._running().scope.loop.call_soon_threadsafe(frozen.set)
+    node._running().scope.loop.call_soon_threadsafe(thawed.wait)
     frozen.wait()
     return time.monotonic() + max(term.lease.remaining_s for term in map(work.term, work.running) if term)
 
@@ -75,12 +75,12 @@ async def _leader(hub: Node) -> str:
 
 async def _first_write(hub: Node) -> float:
     """Try a write every 20 ms, and return when the first one was accepted. The voter removes it again."""
-    subject = hub.session.connection.subjects.route("s", READINGS.addr)
+    subject = hub._running().connection.subjects.route("s", READINGS.addr)
     accepted = list[float]()
 
     async def write() -> None:
         with contextlib.suppress(MeshfoldError):
-            await hub.session.durable.log.jetstream.request(subject, b"probe", object, 1.0)
+            await hub._running().durable.log.jetstream.request(subject, b"probe", object, 1.0)
             accepted.append(time.monotonic())
 
     async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as writes:
@@ -123,8 +123,8 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
         lease_end = _freeze(victim, works[victim], stack)
         writable = None
         if cluster:
-            _kill(servers[Reply(_leader(hub), hub.session.scope.loop).result()])
-            writable = Reply(_first_write(hub), hub.session.scope.loop)
+            _kill(servers[Reply(_leader(hub), hub._running().scope.loop).result()])
+            writable = Reply(_first_write(hub), hub._running().scope.loop)
         _round(hub, 3.0, 2.0)
         return (time.monotonic() - max(lease_end, writable.result() if writable else 0.0)) * 1000
 

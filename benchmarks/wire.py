@@ -75,7 +75,7 @@ def _measure(items: int, wait: Callable[[Any, int], None], attach: Callable[[Nod
         tempfile.TemporaryDirectory() as folder,
         LocalMesh(Path(folder)) as mesh,
         mesh.node("hub") as hub,
-        closing(Edge(hub.session.me.context.path)) as edge,
+        closing(Edge(hub.admin.context.path)) as edge,
     ):
         bridge = hub.read(records)
         bridge.ready(WAIT_S).result(WAIT_S)

@@ -102,7 +102,7 @@ async def run_site(args: argparse.Namespace) -> None:
 
         reader.graph.observe(COUNTS, note)
         for end, other in zip(ends, others, strict=True):
-            stack.callback(tasks.create_task(sites.run_link(end, other)).cancel)
+            stack.callback(tasks.create_task(end.run_link(other)).cancel)
             reader.read(COUNTS, site=other)
         await edge.share(COUNTS, contract="at_least_once").ready(WAIT_S)
         await meet(args, "ready")

@@ -255,8 +255,8 @@ async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]
         times[what].append(time.monotonic() - began_s)
 
     async def log_in() -> None:
-        credentials = driver.session.presence.credentials
-        parts = driver.session
+        credentials = driver._running().presence.credentials
+        parts = driver._running()
         login = (path := mesh.folder / "driver" / "login.jwt").read_text()
         credentials.renew_login_soon()
         await parts.connection.login_current.wait()

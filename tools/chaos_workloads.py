@@ -73,7 +73,7 @@ async def note_terms(node: Node, stop: asyncio.Event) -> None:
     """The app of voters: write down each term in which this one leads."""
     noted = 0
     while not stop.is_set():
-        control = node.session.voter.control
+        control = node._running().voter.control
         if control is not None and control.leads and (term := control.log.status().term) != noted:
             with contextlib.suppress(OSError):
                 _append(f"{node.name}.terms", f"{term} {time.monotonic()}")
@@ -149,7 +149,7 @@ async def count_numbers(node: Node, stop: asyncio.Event) -> None:
     tally = Tally()
     with node.graph.observe(NUMBERS, tally.note):
         await node.read(NUMBERS).ready(WAIT_S)
-        inlet = node.session.bridges.incoming[NUMBERS.address].inlet
+        inlet = node._running().bridges.incoming[NUMBERS.address].inlet
         while not stop.is_set():
             report = tally.report(inlet.attach_seq)
             _write(node.name, report)

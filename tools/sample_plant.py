@@ -100,7 +100,7 @@ async def link_office(stack: contextlib.AsyncExitStack, plant: LocalMesh, folder
     for here, there in ((plant, office), (office, plant)):
         with mock.patch("socket.gethostname", return_value="gateway-2"):
             end = await stack.enter_async_context(here.node(f"link-{there.name}"))
-        stack.push_async_callback(end_jobs, [asyncio.create_task(sites.run_link(end, there.name))])
+        stack.push_async_callback(end_jobs, [asyncio.create_task(end.run_link(there.name))])
 
 
 @contextlib.contextmanager

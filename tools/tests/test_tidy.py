@@ -34,7 +34,7 @@ def test_long_function_is_found_and_its_docstring_not_counted(tmp_path: Path) ->
 
 
 def test_a_task_without_an_owner_is_found(tmp_path: Path) -> None:
-    bare = "self._runtime.loop.create_task(work())\n"
+    bare = "self._scope.loop.create_task(work())\n"
     assert found(tidy.owned_tasks, tmp_path, "mesh/python/meshfold/mesh/live/a.py", bare)
     assert found(tidy.owned_tasks, tmp_path, "ops/python/meshfold/ops/a.py", bare)
     assert not found(tidy.owned_tasks, tmp_path, "mesh/tests/test_a.py", bare)

@@ -171,7 +171,7 @@ async def test_nothing_that_a_relay_says_about_itself_ends_a_link(
         assert oslo.context is not None
         sites.invite(oslo.context, "bergen", f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}", RULES)
         async with oslo.node("link-bergen") as node, asyncio.TaskGroup() as tasks:
-            running = tasks.create_task(sites.run_link(node, "bergen"))
+            running = tasks.create_task(node.run_link("bergen"))
             folder = sites.LinkFolder(oslo.state_dir, "bergen")
             await eventually(lambda: len(infos) == 1 and "max_payload" in str(sites.status(folder)))
             running.cancel()

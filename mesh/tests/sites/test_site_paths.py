@@ -165,8 +165,8 @@ async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
         folder = sites.join(bergen.context, sites.invite(context, "bergen", relay, RULES, name="oslo"), RULES)
         async with bergen.node("link-oslo") as theirs, bergen.node("edge") as producer:
             ends = [
-                tasks.create_task(sites.run_link(*one))
-                for one in ((plant.nodes["link-bergen"], "bergen"), (theirs, "oslo"))
+                tasks.create_task(end.run_link(site))
+                for end, site in ((plant.nodes["link-bergen"], "bergen"), (theirs, "oslo"))
             ]
             words = "grant", "bergen", folder.read().invitation, "--route"
             await eventually(

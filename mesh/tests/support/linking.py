@@ -199,7 +199,7 @@ async def end(
     mesh: LocalMesh, other: LocalMesh, listen: str | None = None, login: Login | None = None
 ) -> AsyncGenerator[Node]:
     async with mesh.node(f"link-{other.name}") as node, asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(sites.run_link(node, other.name, listen=listen, login=login))
+        task = tasks.create_task(node.run_link(other.name, listen=listen, login=login))
         try:
             yield node
         finally:

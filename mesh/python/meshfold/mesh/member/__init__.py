@@ -1,3 +1,3 @@
-"""What the parts of a running node share: identity, keys, clock, directory, refusals."""
+"""What the parts of a running node share: `ThisNode`, `MeshTrust`, `Sealing`, `BrokerConnection` and `Records`."""
 
 __all__ = ()

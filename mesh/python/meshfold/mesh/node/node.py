@@ -17,7 +17,7 @@ from meshfold._native import end_in_child
 from meshfold.consensus import LEASE_S, Fence, Token
 from meshfold.core import Event, Graph, Route, SystemClock
 from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.errors import ConfigError, TransportTimeout, WiringError
+from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.core.model.arguments import check_choice
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import CONTRACTS
@@ -27,7 +27,7 @@ from meshfold.mesh.live import Bridge
 from meshfold.mesh.member.config.find_mesh import find_mesh
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import Member
-from meshfold.mesh.member.enrolment import Enrolment, MemberFolder, enrol_locally
+from meshfold.mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold.mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.failover import STATE_BYTES
@@ -47,6 +47,8 @@ from meshfold.mesh.telemetry import TelemetrySettings
 if TYPE_CHECKING:
     from meshfold.core import JoinInput, MailboxDescriptor
     from meshfold.mesh.node.administration import Administration
+    from meshfold.mesh.node.network_host import NetworkHost
+    from meshfold.mesh.transport import Login
     from meshfold.mesh.work.join import MeshJoinPlan
     from meshfold.mesh.work.operators_task import Build
     from meshfold.mesh.work.queues.work_queue import WorkQueue
@@ -63,18 +65,6 @@ STOP_S = 15.0
 
 def _text(path: str | Path | None) -> str | None:
     return None if path is None else str(path)
-
-
-def _enrolment(context: Context, name: str) -> Enrolment:
-    if context.authority_dir is not None and name != context.member:
-        return enrol_locally(context, name, SystemClock().now()[0] // 1_000_000)
-    if name != context.member:
-        raise ConfigError(
-            f"{context.path} is the folder of {context.member}, and not of {name}",
-            fix=f"leave the name out, or use {context.member}",
-            item="name",
-        )
-    return MemberFolder.open(context.state_dir).enrolment()
 
 
 async def _cancel_all() -> None:
@@ -122,7 +112,7 @@ class Node:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._scope: CancelScope | None = None
         self._thread: threading.Thread | None = None
-        self._enrolment = _enrolment(context, name)
+        self._enrolment = find_enrolment(context, name)
         self._graph = Graph(name=name, producer=self._enrolment.identity.tag, incarnation=os.urandom(8))
         register_after_fork(self)
 
@@ -197,9 +187,14 @@ class Node:
         return self._running().connection.transport
 
     @property
-    def session(self) -> Session:
-        """The running parts, for the tools of this package."""
-        return self._running()
+    def network_host(self) -> NetworkHost:
+        """What `NodePlacement` needs of this node. Raises `WiringError` if the node is not connected."""
+        return self._running().network_host()
+
+    def announce_failure(self, reason: str) -> None:
+        """Tell the voters in the last heartbeat that this node ends with a failure. The first reason counts."""
+        heartbeats = self._running().presence.heartbeats
+        heartbeats.failure = heartbeats.failure or reason
 
     def report(self, *sections: str) -> Reply[Report]:
         """The state of this node, from which its health pages and metrics are made. It asks no other node.
@@ -324,9 +319,7 @@ class Node:
         options = ReadOptions(contract, name, since, site)
         source = None
         if site is not None:
-            from meshfold.mesh.sites.reader import SiteSource
-
-            source = SiteSource(session.site_parts(), r, site)
+            source = session.site_parts().source(r, site)
             source.restrict_queries()
         return session.durable.read(r, options, source)
 
@@ -342,10 +335,25 @@ class Node:
         :raises GrantDenied: if this node may not open the route of one of the sites
         :raises WiringError: if there is no site or one twice, or `into` is `r` or has a merge already
         """
-        from meshfold.mesh.sites.merge import Merge
-
         session = self._running()
-        return session.durable.merge(into, lambda scope: Merge(session.site_parts(), scope, r, sites, into))
+        return session.durable.merge(into, lambda scope: session.site_parts().merge(scope, r, sites, into))
+
+    async def run_link(
+        self, site: str, *, relay: str | None = None, login: Login | None = None, listen: str | None = None
+    ) -> None:
+        """Carry routes to and from a site until cancelled. This node must be `link-SITE`, entered with `async with`.
+
+        Cancelling it or killing the process loses nothing. It waits for the relay, the other site, the broker and the voters;
+        `meshfold link ls` says what it waits for. It writes to the disk in the event loop, so give it a process of its own.
+
+        :param relay: a URL instead of the saved one, and `login` the login there
+        :param listen: HOST:PORT on which this end serves the other one itself, in place of a relay
+        :raises ConfigError: if there is no such link, it runs already, or it belongs to another node
+        :raises StoreUnavailable, StoreDamaged: if its journal cannot be used
+        """
+        from meshfold.mesh.sites.link import run_link
+
+        await run_link(self._running().site_parts(), self, site, relay=relay, login=login, listen=listen)
 
     def request(
         self,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from meshfold.core import Route
@@ -89,6 +88,7 @@ class NodePlacement:
 
     def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
         """See `Placement.check`."""
+        host = self._node.network_host
         self._network = network
         self._require_outside()
         if graph is not self._node.graph:
@@ -98,7 +98,7 @@ class NodePlacement:
         waiting = _waiting(crossings)
         for crossing in crossings:
             for action in (Action.OWN,) if crossing.leaves else (Action.META_READ, Action.PAYLOAD_OPEN):
-                self._node.session.trust.require(action, crossing.route)
+                host.require(action, crossing.route)
             if stored and self._durable and not crossing.lossy:
                 raise WiringError(
                     f"{crossing.route.text} is effectively_once, so the node saves the states of the actors",
@@ -131,23 +131,15 @@ class NodePlacement:
         for key in new:
             self._bridges[key] = self._share(key[0], lossy=key[2])
             # A reader that starts again would process the last event a second time.
-            self._node.session.bridges.outgoing[key[0].address].sends_retained = False
+            self._node.network_host.withhold_retained(key[0])
         for key in new:
             self._bridges[key].ready(READY_S).result()
         for r, reader in self._limited - self._windows.keys():
-            session = self._node.session
             most = self._capacity
             if r.schema.id == FRAMES.id:
                 most = min(most, CREDIT_CLASSES["bulk_payload"].envelopes)
-            self._windows[r, reader] = ReaderWindow(
-                session.me,
-                session.trust,
-                session.scope.child(f"window of {r.text} for {reader}"),
-                session.requester,
-                partial(session.presence.discovery.find, name=reader),
-                self._bridges[r, True, False],
-                reader,
-                most,
+            self._windows[r, reader] = self._node.network_host.window(
+                self._bridges[r, True, False], reader, most
             )
 
     def save(self) -> None:
@@ -158,14 +150,12 @@ class NodePlacement:
             # A result that is saved as waiting must not be sent afterwards.
             for window in self._windows.values():
                 self._wait(window.freeze())
-            self._wait(self._node.session.durable.committer.detach(self._network))
+            self._wait(self._node.network_host.detach(self._network))
 
     def restore(self, note: Note) -> None:
         """See `Placement.restore`."""
         if self._durable and not self._saves and not all(lossy for _, _, lossy in self._wanted):
-            self._wait(
-                self._node.session.durable.committer.attach(self._network, note, restore=not self._ran)
-            )
+            self._wait(self._node.network_host.attach(self._network, note, restore=not self._ran))
             self._saves = True
         self._ran = True
 
@@ -210,15 +200,15 @@ class NodePlacement:
 
     def _connected(self) -> bool:
         with contextlib.suppress(WiringError):
-            return not self._node.session.scope.loop.is_closed()
+            return not self._node.network_host.loop.is_closed()
         return False
 
     def _wait(self, work: Coroutine[Any, Any, object]) -> None:
-        Reply(work, self._node.session.scope.loop).result()
+        Reply(work, self._node.network_host.loop).result()
 
     def _require_outside(self) -> None:
         with contextlib.suppress(RuntimeError):
-            if asyncio.get_running_loop() is self._node.session.scope.loop:
+            if asyncio.get_running_loop() is self._node.network_host.loop:
                 raise WiringError(
                     "the network would block the event loop of its node",
                     fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",

@@ -63,6 +63,7 @@ from meshfold.mesh.voter.voter_role import VoterRole
 from meshfold.mesh.voter.voter_services import VoterParts
 
 if TYPE_CHECKING:
+    from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.sites.parts import Parts
     from meshfold.mesh.store.routes import DurableRoutes
 
@@ -381,6 +382,20 @@ class Session:
             self.responder,
             self.durable,
             self.reporter.show_link,
+        )
+
+    def network_host(self) -> NetworkHost:
+        """Return what a network of actors needs."""
+        from meshfold.mesh.node.network_host import NetworkHost
+
+        return NetworkHost(
+            self.me,
+            self.trust,
+            self.scope,
+            self.requester,
+            self.presence.discovery,
+            self.bridges,
+            lambda: self.durable,
         )
 
     def _outboxes(self) -> list[OutboxRow]:

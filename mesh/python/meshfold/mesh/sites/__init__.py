@@ -2,8 +2,7 @@
 
 from meshfold.mesh.sites.folder import LinkFolder
 from meshfold.mesh.sites.invitation import invite, join
-from meshfold.mesh.sites.link import run_link
 from meshfold.mesh.sites.report import status, verify
 from meshfold.mesh.sites.rules import Budget, Rules
 
-__all__ = ("Budget", "LinkFolder", "Rules", "invite", "join", "run_link", "status", "verify")
+__all__ = ("Budget", "LinkFolder", "Rules", "invite", "join", "status", "verify")

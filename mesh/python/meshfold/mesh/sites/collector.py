@@ -11,14 +11,20 @@ import msgspec
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.model.registry import Action
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, is_mirror, mirror_of
 from meshfold.mesh.protocol.vouchers import Vouch
+from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.messages import encode, events_of
 from meshfold.mesh.sites.mirror import unwrap
-from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Follower, Position
 from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.store.log import DurableLog
 from meshfold.security import Header
 from meshfold.security.epochs import unpack_vector
 
@@ -44,27 +50,38 @@ class Collector(Follower):
     :param peer: the fingerprint of the other site, whose own frames are not sent back
     """
 
-    def __init__(self, parts: Parts, route: Route[Any], place: bytes, recipient: bytes, peer: str) -> None:
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        refusals: Refusals,
+        policy_sync: PolicySync,
+        voters: VoterClient,
+        log: DurableLog,
+        route: Route[Any],
+        place: bytes,
+        recipient: bytes,
+        peer: str,
+    ) -> None:
         self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
-        log = parts.durable.log
         position = self._place.store
         super().__init__(
-            parts.me,
-            parts.trust,
-            parts.sealing,
-            parts.records.refusals,
-            parts.policy_sync,
+            me,
+            trust,
+            sealing,
+            refusals,
+            policy_sync,
             log.proofs,
             log.entries([route], position),
             [route],
             position,
         )
-        self._opener = parts.sealing.opener
         self._log = log
         self._route = route
         self._recipient = recipient
         self._peer = peer
-        self._vouchers = Vouchers(parts.voter_client)
+        self._vouchers = Vouchers(voters)
         #: frames with a valid signature, each with the voucher that it came with, if any
         self._found: list[tuple[bytes, bytes]] = []
         self._found_bytes = 0
@@ -83,7 +100,7 @@ class Collector(Follower):
         return Action.REPLAY_READ
 
     async def _take(self, entry: Delivery, route: Route[Any], frame: bytes) -> None:
-        opener = self._opener
+        opener = self._sealing.opener
         tag = Header.parse(frame).sender_tag
         if not is_mirror(route.address):
             opener.verify_stored(

@@ -12,6 +12,8 @@ from meshfold.core import Route
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import FrameKind
+from meshfold.mesh.base.clocks import HybridClock
+from meshfold.mesh.member.directory import Directory
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
 from meshfold.mesh.sites.collector import Collector
@@ -19,9 +21,9 @@ from meshfold.mesh.sites.folder import Settings
 from meshfold.mesh.sites.journal import Journal, Lane
 from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
 from meshfold.mesh.sites.mirror import split_frame
-from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.rules import covered
 from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, pack, unpack
+from meshfold.mesh.store.log import DurableLog
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 
@@ -34,13 +36,26 @@ STALE_INTERVALS: Final = 10
 
 
 class Exporter:
-    """One lane that leaves. The ends must have met."""
+    """One lane that leaves. The ends must have met.
+
+    :param collector: creates a `Collector` from its last four arguments
+    """
 
     def __init__(
-        self, parts: Parts, journal: Journal, lane: Lane, route: Route[Any], settings: Settings
+        self,
+        clock: HybridClock,
+        directory: Directory,
+        log: DurableLog,
+        collector: Callable[[Route[Any], bytes, bytes, str], Collector],
+        journal: Journal,
+        lane: Lane,
+        route: Route[Any],
+        settings: Settings,
     ) -> None:
-        self._parts = parts
-        self._log = parts.durable.log
+        self._clock = clock
+        self._directory = directory
+        self._collector = collector
+        self._log = log
         self._journal = journal
         self._lane = lane
         self._route = route
@@ -53,7 +68,7 @@ class Exporter:
         rules = self._rules
         if not (lane.latest and covered(rules.newest_first, self._route.address)):
             return False
-        lag_ms = self._journal.lag_ms(lane, self._parts.me.clock.now_ms())
+        lag_ms = self._journal.lag_ms(lane, self._clock.now_ms())
         return lag_ms > STALE_INTERVALS * rules.interval_ms
 
     async def fill(self, working: Callable[[], None]) -> None:
@@ -68,7 +83,7 @@ class Exporter:
         peer = settings.their_voters, settings.theirs.fingerprint
         if self._waits_in_store():
             return
-        async with Collector(self._parts, self._route, lane.place, *peer) as collector:
+        async with self._collector(self._route, lane.place, *peer) as collector:
             while not (collector.caught_up and self._waits_in_store()):
                 if (
                     lane.head.size_bytes - max(lane.floor.size_bytes, lane.theirs.size_bytes)
@@ -95,7 +110,7 @@ class Exporter:
         for group in fill_parcels(frames):
             headers = [Header.parse(frame) for frame in group]
             events = sum(events_of(header, payloads=payloads) for header in headers)
-            self._journal.append(lane, Parcel(events, voucher, pack(group)), self._parts.me.clock.now_ms())
+            self._journal.append(lane, Parcel(events, voucher, pack(group)), self._clock.now_ms())
             self._journal.end_run(lane, lane.open_run.add(headers))
 
     async def acknowledge(self) -> None:
@@ -128,7 +143,7 @@ class Exporter:
     def _newest(self, numbers: range) -> list[Header]:
         """Return the last batch and the last part of a snapshot of each incarnation in these parcels."""
         newest = dict[tuple[bytes, bytes, bool], Header]()
-        directory = self._parts.trust.directory
+        directory = self._directory
         for number in numbers:
             parcel = self._journal.parcel(self._lane, number)
             with contextlib.suppress(FrameRejected):

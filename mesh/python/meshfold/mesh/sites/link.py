@@ -36,14 +36,13 @@ from meshfold.mesh.protocol.site_names import METADATA, address_of, is_mirror, m
 from meshfold.mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, Check, SoughtEntry
 from meshfold.mesh.protocol.traces import TRACE
 from meshfold.mesh.sites.endpoint import Endpoint, Now
-from meshfold.mesh.sites.exporter import Exporter
 from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import LANES_MAX, Journal, open_journal
 from meshfold.mesh.sites.listener import serve
 from meshfold.mesh.sites.messages import WINDOW_BYTES, Answer, Ask
-from meshfold.mesh.sites.parts import LinkNode
-from meshfold.mesh.sites.queries import SiteQueries
+from meshfold.mesh.sites.parts import Parts
+from meshfold.mesh.sites.queries import LinkNode, SiteQueries
 from meshfold.mesh.sites.report import describe
 from meshfold.mesh.sites.rules import covered
 from meshfold.mesh.store.entry import ENTRY_BYTES_MAX
@@ -71,26 +70,9 @@ _log = logging.getLogger("meshfold.mesh")
 
 
 async def run_link(
-    node: LinkNode,
-    site: str,
-    *,
-    relay: str | None = None,
-    login: Login | None = None,
-    listen: str | None = None,
+    parts: Parts, node: LinkNode, site: str, *, relay: str | None, login: Login | None, listen: str | None
 ) -> None:
-    """Carry routes to and from a site until cancelled. Cancelling it or killing the process loses nothing.
-
-    It waits for the relay, the other site, the broker and the voters; `status` says what it waits for. It writes to the disk in
-    the event loop, so give it a process of its own.
-
-    :param node: the node `link-SITE`, entered with `async with`
-    :param relay: a URL instead of the saved one
-    :param login: for the relay
-    :param listen: HOST:PORT on which this end serves the other one itself, in place of a relay
-    :raises ConfigError: if there is no such link, it runs already, or it belongs to another node
-    :raises StoreUnavailable, StoreDamaged: if its journal cannot be used
-    """
-    parts = node.session.site_parts()
+    """Carry routes to and from a site until cancelled. See `Node.run_link`."""
     folder = LinkFolder(parts.me.context.state_dir, site)
     settings = folder.read()
     if settings.ours.node_pub != parts.me.keys.node_pub:
@@ -103,22 +85,22 @@ async def run_link(
         async with Scope(
             f"link to {site}", parts.records.problems, on_failure=lambda _, error: failures.put_nowait(error)
         ) as scope:
-            _Link(node, folder, settings, journal, scope).start(url, login, listen)
+            _Link(parts, node, folder, settings, journal, scope).start(url, login, listen)
             raise await failures.get()
 
 
 class _Link:
     def __init__(
         self,
+        parts: Parts,
         node: LinkNode,
         folder: LinkFolder,
         settings: Settings,
         journal: Journal,
         scope: Scope,
     ) -> None:
-        parts = self._parts = node.session.site_parts()
-        me = parts.me
-        self._me = parts.me
+        self._parts = parts
+        me = self._me = parts.me
         self._book = parts.trust.book
         self._problems = parts.records.problems
         self._folder = folder
@@ -362,7 +344,7 @@ class _Link:
             self._note(subject, f"a link carries at most {LANES_MAX} routes")
             return
         lane = lane or journal.add_lane(name, os.urandom(8), outgoing=True, latest=latest)
-        exporter = Exporter(self._parts, journal, lane, route, self._settings)
+        exporter = self._parts.exporter(journal, lane, route, self._settings)
         self._keep(subject, exporter.fill)
         if not suffix and not is_mirror(name):
             self._scope.spawn(f"acknowledging {route.text}", exporter.acknowledge())

@@ -14,13 +14,16 @@ from meshfold.core.errors import DecodeError, EncodeError, QueueFull, WiringErro
 from meshfold.core.model.registry import Action, Taint
 from meshfold.mesh.live import Bridge
 from meshfold.mesh.member.audit_log import PENDING_EACH_MAX
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.sites.merge_rules import Merged, Written, merge
-from meshfold.mesh.sites.parts import Parts
-from meshfold.mesh.sites.reader import SiteSource
 from meshfold.mesh.store import Position, StoredBatch
 from meshfold.mesh.store.latest import LatestRead
 from meshfold.mesh.store.options import ReadOptions
+from meshfold.mesh.store.source import Source
 from meshfold.mesh.store.values import Values
 
 __all__ = ("Merge",)
@@ -35,21 +38,21 @@ class _SiteValues(LatestRead):
     """The latest events of one site. They are decoded in a graph of their own, so observers of the route do not get them."""
 
     def __init__(
-        self, parts: Parts, scope: Scope, route: Route[Any], site: str | None, wake: Callable[[], None]
+        self,
+        me: ThisNode,
+        refusals: Refusals,
+        scope: Scope,
+        source: Source,
+        route: Route[Any],
+        site: str | None,
+        wake: Callable[[], None],
     ) -> None:
-        source = parts.durable.log if site is None else SiteSource(parts, route, site)
         super().__init__(
-            parts.me.graph,
-            parts.me.clock,
-            parts.records.refusals,
-            scope,
-            source,
-            route,
-            ReadOptions("latest", None, None, site),
+            me.graph, me.clock, refusals, scope, source, route, ReadOptions("latest", None, None, site)
         )
         self._wake = wake
-        self._graph = Graph()
-        self._decoder = self._graph.links.inlet(route)
+        self._decoding_graph = Graph()
+        self._decoder = self._decoding_graph.links.inlet(route)
         self.written: dict[str | None, Written] = {}
         self.changed: set[str | None] = set()
 
@@ -90,14 +93,14 @@ class _SiteValues(LatestRead):
             taken = self._decoder.push(
                 value.meta, payload, producer=ids[0], incarnation=ids[1], taints=self._taints
             )
-            event = self._graph.latest(self.route)
+            event = self._decoding_graph.latest(self.route)
             if not taken.delivered or event is None or event.payload is None:
                 return None
             self.route.schema.decode(event.payload)
         except DecodeError:
             return None
         finally:
-            forget_producer(self._graph, self.route, *ids)
+            forget_producer(self._decoding_graph, self.route, *ids)
         return event
 
 
@@ -105,11 +108,19 @@ class Merge(Bridge):
     """See `Node.merge`. It is ready when it has published the stored values of all sites, and fails while a site cannot be read."""
 
     def __init__(
-        self, parts: Parts, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        records: Records,
+        scope: Scope,
+        source_of: Callable[[str | None], Source],
+        route: Route[Any],
+        sites: Sequence[str | None],
+        into: Route[Any],
     ) -> None:
-        self._node_name = parts.me.name
-        self._graph = parts.me.graph
-        self._records = parts.records
+        self._node_name = me.name
+        self._graph = me.graph
+        self._records = records
         names = {site and site.partition("@")[0] for site in sites}
         if isinstance(sites, str) or not 0 < len(names) == len(sites):
             raise WiringError(
@@ -121,12 +132,20 @@ class Merge(Bridge):
             )
         for name in names:
             for action in (Action.META_READ, Action.PAYLOAD_OPEN):
-                parts.trust.require(action, route if name is None else mirror_of(route.addr, name))
+                trust.require(action, route if name is None else mirror_of(route.addr, name))
         super().__init__(into, scope)
         self._input = route
         self._wake = asyncio.Event()
         self._sites = [
-            _SiteValues(parts, self._scope.child(f"site {site}"), route, site, self._wake.set)
+            _SiteValues(
+                me,
+                records.refusals,
+                self._scope.child(f"site {site}"),
+                source_of(site),
+                route,
+                site,
+                self._wake.set,
+            )
             for site in sites
         ]
         #: for each key the ids of the events that its value comes from, and of those that lost

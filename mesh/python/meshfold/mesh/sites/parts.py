@@ -1,29 +1,38 @@
-"""What links and their readers use of a running node."""
+"""Builds the readers, merges and exporters of this package from the parts of a running node."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from functools import partial
+from typing import Any
 
+from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.link_report import LinkReport
 from meshfold.mesh.rpc.responder import Handlers
 from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold.mesh.sites.collector import Collector
+from meshfold.mesh.sites.exporter import Exporter
+from meshfold.mesh.sites.folder import Settings
+from meshfold.mesh.sites.journal import Journal, Lane
+from meshfold.mesh.sites.merge import Merge
+from meshfold.mesh.sites.reader import SiteFollower, SiteSource
 from meshfold.mesh.store.routes import DurableRoutes
+from meshfold.mesh.store.source import Source
 from meshfold.security import Identity
 
-__all__ = ("LinkNode", "Parts")
+__all__ = ("Parts",)
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The parts of a node that links and their readers call."""
+    """What this package uses of a node. A link gets all of it, and the classes that are built here only what they use."""
 
     me: ThisNode
     trust: MeshTrust
@@ -37,33 +46,38 @@ class Parts:
     #: adds a link to the reports of the node; its argument returns what an asker may see
     show_link: Callable[[Callable[[Identity], LinkReport | None]], None]
 
+    def source(self, route: Route[Any], site: str) -> SiteSource:
+        """Return a route of another site, for a reader. Raises as `SiteSource`."""
+        follower = partial(
+            SiteFollower,
+            self.me,
+            self.trust,
+            self.sealing,
+            self.records.refusals,
+            self.policy_sync,
+            self.voter_client,
+        )
+        return SiteSource(self.trust, self.durable.log, follower, route, site)
 
-class _HasParts(Protocol):
-    def site_parts(self) -> Parts: ...
+    def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
+        """Begin a merge; see `Node.merge`."""
 
+        def source_of(site: str | None) -> Source:
+            return self.durable.log if site is None else self.source(route, site)
 
-class LinkNode(Protocol):
-    """A connected `Node`."""
+        return Merge(self.me, self.trust, self.records, scope, source_of, route, sites, into)
 
-    @property
-    def session(self) -> _HasParts:
-        """Its parts."""
-        ...
-
-    def query(
-        self,
-        call: Call[RequestT, AnswerT],
-        request: RequestT,
-        /,
-        *,
-        node: str | None = None,
-        timeout: float | None = None,
-    ) -> Awaitable[AnswerT]:
-        """See `Node.query`."""
-        ...
-
-    def query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
-    ) -> Awaitable[Answers[AnswerT]]:
-        """See `Node.query_all`."""
-        ...
+    def exporter(self, journal: Journal, lane: Lane, route: Route[Any], settings: Settings) -> Exporter:
+        """Return what fills one lane of a link."""
+        log = self.durable.log
+        collector = partial(
+            Collector,
+            self.me,
+            self.trust,
+            self.sealing,
+            self.records.refusals,
+            self.policy_sync,
+            self.voter_client,
+            log,
+        )
+        return Exporter(self.me.clock, self.trust.directory, log, collector, journal, lane, route, settings)

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Generator
-from typing import Final
+from collections.abc import Awaitable, Callable, Generator
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import structs
@@ -20,6 +20,7 @@ from meshfold.core.errors import FrameRejected, MeshfoldError
 from meshfold.core.model.registry import Action
 from meshfold.mesh.member.authorization import require_action
 from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold.mesh.protocol.lineage import (
     DEPTH_MAX,
     WHY,
@@ -32,10 +33,9 @@ from meshfold.mesh.protocol.lineage import (
 from meshfold.mesh.protocol.site_names import LINK_PREFIX, mirror_of
 from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, merge_spans
 from meshfold.mesh.sites.messages import ANSWER_BYTES_MAX, Answer, Ask
-from meshfold.mesh.sites.parts import LinkNode
 from meshfold.security import GrantBook, Identity
 
-__all__ = ("SiteQueries",)
+__all__ = ("LinkNode", "SiteQueries")
 
 #: Queries that an end works on at once, in both directions.
 OPEN_MAX: Final = 32
@@ -44,6 +44,28 @@ SITE_S: Final = 9.0
 SPANS_S: Final = 4.0
 #: Seconds that the nodes of this site have for their spans.
 NODE_S: Final = 3.0
+
+
+class LinkNode(Protocol):
+    """The two methods of a connected `Node` with which a link asks its own mesh."""
+
+    def query(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+    ) -> Awaitable[AnswerT]:
+        """See `Node.query`."""
+        ...
+
+    def query_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
+    ) -> Awaitable[Answers[AnswerT]]:
+        """See `Node.query_all`."""
+        ...
 
 
 class SiteQueries:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -13,20 +13,26 @@ import msgspec
 from meshfold.core import Route
 from meshfold.core.errors import FrameRejected, WiringError
 from meshfold.core.model.registry import Action, FrameKind
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.refusals import Refusals
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import mirror_of
 from meshfold.mesh.protocol.store import RouteState
 from meshfold.mesh.protocol.vouchers import OpenVoucher
+from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.mirror import unwrap
-from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.vouchers import Vouchers
 from meshfold.mesh.store import Follower, Position, StoredBatch
 from meshfold.mesh.store.entry import Envelope, is_for_reader
 from meshfold.mesh.store.entry_reader import Delivery
 from meshfold.mesh.store.follower import TURN_FRAMES
+from meshfold.mesh.store.log import DurableLog
 from meshfold.security import Header
 from meshfold.security.voucher import Voucher
 
-__all__ = ("SiteSource",)
+__all__ = ("SiteFollower", "SiteSource")
 
 #: Fencing tokens are checked against the vouchers.
 ANY_TOKEN: Final = 2**64
@@ -35,29 +41,38 @@ ANY_TOKEN: Final = 2**64
 class SiteSource:
     """One route of another site. Implements `meshfold.mesh.store.source.Source`.
 
+    :param follower: creates a `SiteFollower` from its last two arguments
     :param site: its name, or `NAME@FINGERPRINT`
     :raises ConfigError: if the name is invalid
     :raises GrantDenied: if this node may not read the route's mirror
     """
 
-    def __init__(self, parts: Parts, route: Route[Any], site: str) -> None:
-        self.parts = parts
-        self.log = parts.durable.log
+    def __init__(
+        self,
+        trust: MeshTrust,
+        log: DurableLog,
+        follower: Callable[[SiteSource, Position], Follower],
+        route: Route[Any],
+        site: str,
+    ) -> None:
+        self._trust = trust
+        self._follower = follower
+        self.log = log
         self.route = route
         self.name, pinned, fingerprint = site.partition("@")
         self.fingerprint = fingerprint if pinned else None
         self.mirror = mirror_of(route.addr, self.name)
-        parts.trust.require(Action.META_READ, self.mirror)
+        trust.require(Action.META_READ, self.mirror)
 
     def restrict_queries(self) -> None:
         """From now on, whoever asks this node about the route needs the grant on its mirror, too."""
-        mirrors = self.parts.trust.mirrors
+        mirrors = self._trust.mirrors
         address = self.route.address
         mirrors[address] = tuple({*mirrors.get(address, ()), self.mirror.addr})
 
     def follow(self, routes: Sequence[Route[Any]], position: Position | None = None) -> Follower:
         """Return a reader of the original batches."""
-        return _SiteFollower(self, position or Position())
+        return self._follower(self, position or Position())
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return the state of the mirror."""
@@ -70,26 +85,27 @@ class SiteSource:
         """Do nothing: the link has told the producer."""
 
 
-class _SiteFollower(Follower):
-    """Its position has the place in this mesh's stream, and the event numbers of the other site."""
+class SiteFollower(Follower):
+    """Opens the original batches. Its position has the place in this mesh's stream, and the event numbers of the other site."""
 
-    def __init__(self, source: SiteSource, position: Position) -> None:
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        refusals: Refusals,
+        policy_sync: PolicySync,
+        voters: VoterClient,
+        source: SiteSource,
+        position: Position,
+    ) -> None:
         self._source = source
         self._parcels = source.log.follow([source.mirror], Position(position.anchor, position.since_ns))
         super().__init__(
-            source.parts.me,
-            source.parts.trust,
-            source.parts.sealing,
-            source.parts.records.refusals,
-            source.parts.policy_sync,
-            source.log.proofs,
-            self._parcels.entries,
-            [],
-            position,
+            me, trust, sealing, refusals, policy_sync, source.log.proofs, self._parcels.entries, [], position
         )
-        self._opener = source.parts.sealing.opener
         self._waiting: deque[tuple[Delivery, Voucher, bytes]] = deque()
-        self._vouchers = Vouchers(source.parts.voter_client)
+        self._vouchers = Vouchers(voters)
         self._payloads = False
 
     @property
@@ -152,7 +168,7 @@ class _SiteFollower(Follower):
         payloads = self._payloads
         if not is_for_reader(header, payloads=payloads):
             return None
-        opened = self._opener.open_stored(
+        opened = self._sealing.opener.open_stored(
             route.addr,
             frame,
             voucher.producer,

@@ -285,7 +285,7 @@ def run(
         with contextlib.suppress(asyncio.CancelledError):
             async with node:
                 say(f"the link to {site} runs; `meshfold link ls` shows its progress")
-                await sites.run_link(node, site, relay=relay, login=login, listen=listen)
+                await node.run_link(site, relay=relay, login=login, listen=listen)
 
     asyncio.run(work())
     call.emit({"links": [sites.status(folder)]}, _status_lines)

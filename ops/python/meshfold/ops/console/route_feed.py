@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from meshfold.core import Action, Event, Route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.live import Bridge
+from meshfold.mesh import Bridge
 from meshfold.mesh.node import Node
 from meshfold.mesh.protocol.call import Record
 from meshfold.ops.console.schedule import next_step

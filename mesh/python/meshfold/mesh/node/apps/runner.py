@@ -141,11 +141,10 @@ async def run_node(
             starting = None
             if on_ready is not None:
                 await on_ready(node)
-            heartbeats = node.session.presence.heartbeats
             try:
                 await app(node, stop)
             except Exception as error:
-                heartbeats.failure = heartbeats.failure or f"its app: {error_text(error)}"
+                node.announce_failure(f"its app: {error_text(error)}")
                 raise
             await stop.wait()
     except asyncio.CancelledError:

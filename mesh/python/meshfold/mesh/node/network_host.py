@@ -1,0 +1,76 @@
+"""`NetworkHost`: what a running node does for a network of actors, beyond sharing and reading routes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from meshfold.core import Route
+from meshfold.core.concurrency.scope import Scope
+from meshfold.core.model.registry import Action
+from meshfold.mesh.live import Bridge
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.presence.discovery import Discovery
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.store.window import ReaderWindow
+
+if TYPE_CHECKING:
+    from meshfold.core.actors.spec import Note
+    from meshfold.mesh.store.routes import DurableRoutes
+
+__all__ = ("NetworkHost",)
+
+
+class NetworkHost:
+    """The side of a node that `NodePlacement` uses.
+
+    :param durable: returns the durable routes, which are created on first use
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        requester: Requester,
+        discovery: Discovery,
+        bridges: Bridges,
+        durable: Callable[[], DurableRoutes],
+    ) -> None:
+        #: the event loop of the node, in which `attach` and `detach` must run
+        self.loop = scope.loop
+        self._me = me
+        self._trust = trust
+        self._scope = scope
+        self._requester = requester
+        self._discovery = discovery
+        self._bridges = bridges
+        self._durable = durable
+
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """Return if the node may take an action on a route.
+
+        :raises GrantDenied: if it may not
+        """
+        self._trust.require(action, route)
+
+    def withhold_retained(self, route: Route[Any]) -> None:
+        """Do not send the retained values of a shared route to new readers."""
+        self._bridges.outgoing[route.address].sends_retained = False
+
+    def window(self, share: Bridge, reader: str, capacity: int) -> ReaderWindow:
+        """Make the producers of a durable route wait while the node `reader` lacks `capacity` of its events."""
+        scope = self._scope.child(f"window of {share.route.text} for {reader}")
+        find = partial(self._discovery.find, name=reader)
+        return ReaderWindow(self._me, self._trust, scope, self._requester, find, share, reader, capacity)
+
+    async def attach(self, network: str, note: Note, *, restore: bool) -> None:
+        """Save the states of a network's actors with the node's positions from now on. See `Committer.attach`."""
+        await self._durable().committer.attach(network, note, restore=restore)
+
+    async def detach(self, network: str) -> None:
+        """Undo `attach`. See `Committer.detach`."""
+        await self._durable().committer.detach(network)
