@@ -21,6 +21,10 @@ TOP = Path("mesh/python/meshfold/__init__.py")
 FILE_LINES_MAX = 800
 #: A function should fit on a screen. Its docstring does not count.
 FUNCTION_LINES_MAX = 70
+#: A class with more attributes has several jobs. The structs of the protocol are plain data, and may have more.
+ATTRIBUTES_MAX = 20
+SMALL_CLASSES = ("mesh/python/", "ops/python/")
+PROTOCOL = "mesh/python/meshfold/mesh/protocol/"
 #: Files that may be longer than FILE_LINES_MAX, with the reason.
 LONG_FILES = {
     "Cargo.lock": "written by cargo",
@@ -138,6 +142,32 @@ def function_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
                 and code_lines(node) > FUNCTION_LINES_MAX
             ):
                 yield f"{path}:{node.lineno}: {node.name} has {code_lines(node)} lines, the maximum is {FUNCTION_LINES_MAX}"
+
+
+def attributes(node: ast.ClassDef, *, with_fields: bool) -> set[str]:
+    """Return the attributes that the methods of a class set on `self`, and the fields that its body declares."""
+    names = {
+        part.attr
+        for part in ast.walk(node)
+        if isinstance(part, ast.Attribute)
+        and isinstance(part.ctx, ast.Store)
+        and ast.unparse(part.value) == "self"
+    }
+    if with_fields:
+        names |= {ast.unparse(part.target) for part in node.body if isinstance(part, ast.AnnAssign)}
+    return names
+
+
+def class_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
+    """Check the number of attributes of the classes in mesh and ops."""
+    for path, tree in trees(root, [path for path in paths if path.as_posix().startswith(SMALL_CLASSES)]):
+        for node in ast.walk(tree):
+            if not isinstance(node, ast.ClassDef):
+                continue
+            is_struct = path.as_posix().startswith(PROTOCOL) and bool(node.bases)
+            count = len(attributes(node, with_fields=not is_struct))
+            if count > ATTRIBUTES_MAX:
+                yield f"{path}:{node.lineno}: {node.name} has {count} attributes, the maximum is {ATTRIBUTES_MAX}: split it by job"
 
 
 def top_package(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -308,6 +338,7 @@ Check = Callable[[Path, list[Path]], Iterator[str]]
 CHECKS: tuple[Check, ...] = (
     file_sizes,
     function_sizes,
+    class_sizes,
     top_package,
     assignments,
     typed,

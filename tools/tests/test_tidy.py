@@ -33,6 +33,18 @@ def test_long_function_is_found_and_its_docstring_not_counted(tmp_path: Path) ->
     assert found(tidy.function_sizes, tmp_path, "a.py", f"def f():\n{body}    x = 2\n")
 
 
+def test_a_class_with_too_many_attributes_is_found(tmp_path: Path) -> None:
+    name = "mesh/python/meshfold/mesh/live/a.py"
+    numbers = range(tidy.ATTRIBUTES_MAX)
+    full = "class A:\n    def f(self):\n" + "".join(f"        self.a{number} = 0\n" for number in numbers)
+    assert not found(tidy.class_sizes, tmp_path, name, full + "        self.a0 = other.b = 1\n")
+    assert found(tidy.class_sizes, tmp_path, name, full + "        self.a0, self.b = pair\n")
+    fields = "    b: int\n" + "".join(f"    a{number}: int\n" for number in numbers)
+    assert found(tidy.class_sizes, tmp_path, name, f"class A(Struct):\n{fields}")
+    assert not found(tidy.class_sizes, tmp_path, f"{tidy.PROTOCOL}a.py", f"class A(Struct):\n{fields}")
+    assert found(tidy.class_sizes, tmp_path, f"{tidy.PROTOCOL}a.py", f"@dataclass\nclass A:\n{fields}")
+
+
 def test_a_task_without_an_owner_is_found(tmp_path: Path) -> None:
     bare = "self._scope.loop.create_task(work())\n"
     assert found(tidy.owned_tasks, tmp_path, "mesh/python/meshfold/mesh/live/a.py", bare)

@@ -106,7 +106,7 @@ async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
             bridge._catch_up.heartbeat(producer)
             await until(lambda one=producer: bridge._catch_up.follows(one))
         assert bridge.counters["dropped"] == {"link_loss": 600}
-        assert 0 < len(bridge._lost_heads) <= INCARNATIONS_MAX
+        assert 0 < len(bridge._accounts._lost_heads) <= INCARNATIONS_MAX
 
 
 async def test_a_durable_route_sends_its_first_events_before_a_waiting_reader_asks(
@@ -136,15 +136,15 @@ async def test_lost_first_events_count_only_for_a_reader_that_was_there_before(
         bridge.pause()
         async with mesh.node("edge") as edge:
             sender: Any = await edge.share(STATE).ready(WAIT_S)
-            sender.on_demand = on_demand
-            monkeypatch.setattr(sender, "_publish", lambda *_: None)
+            sender._on_demand = on_demand
+            monkeypatch.setattr(sender._writer, "_publish", lambda *_: None)
             edge.graph.publish_many(STATE, range(17))
             await until(lambda: sender.next_seq == 18)
             bridge.unpause()
             await bridge.ready(WAIT_S)
             (row,) = bridge.flow("panel")
             # The last one came as the retained value.
-            assert (row["offered"], row["dropped"], row["unexplained"]) == (16, {"link_loss": 16}, 0)
+            assert (row.offered, row.dropped, row.unexplained) == (16, {"link_loss": 16}, 0)
             assert bridge.counters["dropped"] == {"link_loss": 16}
             assert not (await late.read(STATE).ready(WAIT_S)).counters["dropped"]
 

@@ -16,7 +16,7 @@ from meshfold.core.flow.mailbox import MailboxDescriptor
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.live.outgoing import TAP_EVENTS_MAX
+from meshfold.mesh.live.send_queue import TAP_EVENTS_MAX
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.flow_totals import ACCOUNTING
 from meshfold.mesh.protocol.records import Credit

@@ -119,7 +119,7 @@ async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -
         await edge.share(PRESSURE).ready(WAIT_S)
         contacts = parts_of(edge).presence.contacts
         tags = [number.to_bytes(8, "big") for number in range(RECIPIENTS_MAX + 1)]
-        contacts.introduced = {tag: {RouteUse("d", PRESSURE.address)} for tag in tags}
+        contacts.audience.introduced = {tag: {RouteUse("d", PRESSURE.address)} for tag in tags}
         parts = [to for _, to in contacts.address(parts_of(edge).presence.heartbeats._compose(1, False))][:-1]
         assert [len(to) for to in parts] == [RECIPIENTS_MAX, 1]
         assert [bytes.fromhex(subject[-16:]) for to in parts for subject in to] == tags

@@ -115,7 +115,7 @@ async def test_contacts_that_do_not_fit_one_answer_come_in_the_next(
         await edge.share(ROUTES[0]).ready(WAIT_S)
         await until(
             lambda: (
-                parts_of(edge).presence.contacts.introduced.keys()
+                parts_of(edge).presence.contacts.audience.introduced.keys()
                 == {hub.graph.producer, panel.graph.producer}
             )
         )

@@ -223,13 +223,13 @@ def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it
             if sim.rng.random() < 0.01:
                 sim.rng.choice(sim.ends).restart()
             sim.step()
-            assert all(len(lane.early.ranges) < RANGES_MAX for lane in sim.b.journal.lanes)
+            assert all(len(lane.early.numbers.ranges) < RANGES_MAX for lane in sim.b.journal.lanes)
         sim.step(200)
         sim.settle()
         stored = sim.b.stored["x"]
         lane = sim.b.journal.incoming["x"]
         assert 200 < len(set(stored)) == len(stored) == 750 - lane.missed // 10
-        assert (lane.early, lane.early_events, lane.early_bytes) == (Seen(), 0, 0)
+        assert (lane.early.numbers, lane.early.events, lane.early.size_bytes) == (Seen(), 0, 0)
 
 
 def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> None:

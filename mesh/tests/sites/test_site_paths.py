@@ -38,7 +38,7 @@ from meshfold.mesh.protocol.store import Checked
 from meshfold.mesh.sites import invitation
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.link import SUBJECTS_DENIED
+from meshfold.mesh.sites.relay_connection import SUBJECTS_DENIED
 from meshfold.mesh.transport import Login, NatsTransport
 from meshfold.mesh.transport.broker import Permissions
 from meshfold.mesh.voter.store.ledger import Ledger

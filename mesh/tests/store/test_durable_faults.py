@@ -30,7 +30,7 @@ from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredK
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
-from meshfold.mesh.store import Retention, entry_reader, outgoing, writer
+from meshfold.mesh.store import Retention, entry_reader, outgoing, sealing_queue, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Envelope, Label, pack
 from meshfold.mesh.transport.broker import server as embedded
 from meshfold.mesh.voter.store import keeper, scrubber
@@ -240,7 +240,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
 ) -> None:
     owns = iter([True, False])
     monkeypatch.setattr("meshfold.mesh.voter.store.owners.Owners.owned", lambda *_: next(owns, True))
-    monkeypatch.setattr("meshfold.mesh.voter.store.ledger.REGRANTED_NS", int(WAIT_S * 1e9))
+    monkeypatch.setattr("meshfold.mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
@@ -275,7 +275,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The reader is to see the entry before the voter removes it.
-    monkeypatch.setattr("meshfold.mesh.voter.store.ledger.REGRANTED_NS", int(WAIT_S * 1e9))
+    monkeypatch.setattr("meshfold.mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
@@ -430,7 +430,7 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
 async def test_a_full_store_refuses_events_and_loses_none(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outgoing, "TAP_EVENTS_MAX", 4)
+    monkeypatch.setattr(sealing_queue, "TAP_EVENTS_MAX", 4)
     blob = os.urandom(2 * MIB)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(BLOBS, contract="at_least_once", outbox_bytes=MIB).ready(WAIT_S)

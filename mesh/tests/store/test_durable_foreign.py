@@ -24,7 +24,7 @@ from meshfold.mesh.store import Retention, outgoing, writer
 from meshfold.mesh.store.entry import LABEL_HEADER, Label
 from meshfold.mesh.store.entry_reader import WINDOW_MESSAGES
 from meshfold.mesh.transport.nats import NatsTransport
-from meshfold.mesh.voter.store import keeper, ledger
+from meshfold.mesh.voter.store import held_entries, keeper, ledger
 from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
 from meshfold.mesh.voter.store.store_times import StoreTimes
 from meshfold.mesh.voter.store.stream import Stream
@@ -44,7 +44,7 @@ LONG_BURST = 3000
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeper, "SETTLE_S", 0.1)
     monkeypatch.setattr(keeper, "CHECK_S", 0.2)
-    monkeypatch.setattr(ledger, "REGRANTED_NS", 10**8)
+    monkeypatch.setattr(held_entries, "REGRANTED_NS", 10**8)
     for module in (outgoing, writer):
         monkeypatch.setattr(module, "CONFIRM_S", 0.1)
         monkeypatch.setattr(module, "IDLE_S", 0.2)

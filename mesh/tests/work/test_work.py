@@ -226,7 +226,7 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
 
 def is_trimmed(work: Work) -> bool:
     term = work.term("main")
-    return term is not None and bool(vars(term)["_trimmed_seq"])
+    return term is not None and bool(vars(vars(term)["_trimmer"])["_trimmed_seq"])
 
 
 @pytest.mark.slow
@@ -237,11 +237,11 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals)
-        term = vars(first.term("main"))
-        await until(lambda: term["_trimmed_seq"])
-        before = term["_trimmed_seq"]
+        trimmer = vars(vars(first.term("main"))["_trimmer"])
+        await until(lambda: trimmer["_trimmed_seq"])
+        before = trimmer["_trimmed_seq"]
         await parts_of(operator).voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
-        await until(lambda: term["_trimmed_seq"] > before)
+        await until(lambda: trimmer["_trimmed_seq"] > before)
         await first.close()
         async with worker(mesh, "b") as b:
             await b.singleton("totals")(add_up).ready(WAIT_S)

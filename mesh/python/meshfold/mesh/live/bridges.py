@@ -111,8 +111,7 @@ class Bridges:
         self._uses_changed = False
         #: read from the store, so they need no heartbeats of the producers
         self.stored: dict[str, _StoredReader] = {}
-        #: called by `producer_ended`, for the tasks of work, which read without a bridge
-        self.on_producer_ended: Callable[[bytes, bytes, bool], None] = lambda tag, incarnation, clean: None
+        self._end_listeners: list[Callable[[bytes, bytes, bool], None]] = []
         #: accept the write requests of the shared request routes
         self.write_servers: dict[str, WriteServer] = {}
         #: routes that this node asked other nodes to write, the last one at the end
@@ -240,7 +239,12 @@ class Bridges:
         self._heard.pop(tag, None)
         for bridge in self.readers():
             bridge.producer_ended(tag, incarnation, clean=clean)
-        self.on_producer_ended(tag, incarnation, clean)
+        for listener in self._end_listeners:
+            listener(tag, incarnation, clean)
+
+    def on_producer_ended(self, listener: Callable[[bytes, bytes, bool], None]) -> None:
+        """Call a listener with the arguments of each `producer_ended`. It is for those who read without a bridge."""
+        self._end_listeners.append(listener)
 
     def freeze_uses(self) -> None:
         """Go on to report the uses of now, so that the last heartbeat reaches the nodes concerned."""

@@ -1,27 +1,28 @@
 """`OutgoingBridge`: publishes a route of the local graph to the mesh, one batch of events in each sealed frame.
 
-The engine does the work for each event; this file runs once for each frame. A single event is sent at once. For 1 ms after
-a frame, while that is on its way, further events are collected, up to 512 KiB. Signing and verifying a frame costs 0.1 ms whatever
-its size, so larger frames are cheaper. `express` skips that wait.
-
-While the events of a route come one at a time, and are published in the node's event loop, each is sent before `publish` returns.
-Otherwise the publisher first finishes its step of the loop, so that a burst becomes one frame.
+The engine does the work for each event; this file runs once for each frame. Events wait in the `SendQueue`, the `Pacer` says when
+a frame is due, and the `FrameWriter` seals and publishes it. Signing and verifying a frame costs 0.1 ms whatever its size, so
+events are collected for 1 ms, up to 512 KiB. `express` skips that wait.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from functools import partial
 from threading import get_ident
 from typing import Any
 
-from meshfold.core import EdgeCounters, Route, Tracing
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import TooLarge
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.live.activity import Activity
+from meshfold.mesh.live.audience import Announcer, Audience
 from meshfold.mesh.live.base import Bridge
 from meshfold.mesh.live.credit_receiver import CreditReceiver
+from meshfold.mesh.live.frame_writer import FrameWriter
+from meshfold.mesh.live.pacer import BATCH_WINDOW_S, Pacer
+from meshfold.mesh.live.sealing_rule import SealingRule
+from meshfold.mesh.live.send_queue import SendQueue
 from meshfold.mesh.live.sent_frames import SentFrame, SentFrames
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.records import Records
@@ -29,30 +30,21 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import Beginning
-from meshfold.mesh.protocol.records import SHORT_TEXT_MAX, Checkpoint
+from meshfold.mesh.protocol.records import Checkpoint
 from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.security import EventFrame
-from meshfold.security.seal import BatchFields
 
 __all__ = ("OutgoingBridge",)
 
 #: Bytes of events in one frame, each counted with 64 more: about half of the broker's limit without compression.
 FRAME_BYTES_MAX = 512 * 1024
 FRAME_EVENTS_MAX = 4096
-#: A larger batch, which is one large event, is sent in chunks: the broker accepts 1 MiB, headers included.
-INLINE_BYTES_MAX = 900 * 1024
-BATCH_WINDOW_S = 0.001
-#: The same for a request route that no member reads. Its frames would only delay the next answers.
+#: Seconds in which events are collected on a request route that no member reads. Its frames would only delay the next answers.
 UNREAD_WINDOW_S = 0.05
 #: Seconds between two attempts while keys or a confirmed policy are missing, and until that is reported as a problem.
 RETRY_S = 0.25
 REPORT_S = 5.0
 #: Frames that are sent before other work of the event loop gets its turn.
 FRAMES_AT_ONCE_MAX = 4
-#: Events that the tap holds while they cannot be sent. Beyond that the oldest are dropped, and counted.
-TAP_EVENTS_MAX = 65_536
-#: Metadata is sent for this time after a reader has asked for retained metadata. After it, the reader's heartbeats count.
-META_REQUESTED_NS = 5_000_000_000
 
 
 class OutgoingBridge(Bridge):
@@ -68,124 +60,85 @@ class OutgoingBridge(Bridge):
         scope: Scope,
         route: Route[Any],
         *,
-        may_send: Callable[[Route[Any], int], bool],
-        wants_metadata: Callable[[str], bool],
-        prepare: Callable[[Route[Any]], Awaitable[None]],
+        rule: SealingRule,
+        audience: Audience,
+        announcer: Announcer,
         sent: SentFrames,
         activity: Activity,
         express: bool,
+        on_demand: bool,
         flow: FlowPolicy,
         write_server: WriteServer | None,
     ) -> None:
         """Share a route.
 
-        :param may_send: whether a frame may be sealed at a time, in ms
-        :param wants_metadata: whether a node reads the metadata of an address without its payloads
-        :param prepare: runs before the first frame
         :param sent: keeps the frames that were sent
+        :param on_demand: whether nothing is sent before a live reader is known, because the route is also stored
         :param write_server: accepts write requests while the bridge is open
         """
         super().__init__(route, scope)
-        self._graph = me.graph
         self._transport = connection.transport
-        self._sealer = sealing.sealer
         self._clock = me.clock
-        self._trust = trust
-        self._connection = connection
-        self._records = records
-        self._wants_metadata = wants_metadata
-        self._may_send = may_send
-        self._prepare = prepare
-        self._whole_subject = connection.subjects.route("d", route.addr)
-        self._meta_subject = connection.subjects.route("m", route.addr)
-        self._express = express
-        #: whether nothing is sent before a live reader is known, because the route is also stored
-        self.on_demand = False
-        #: whether a new reader first gets the values that the route retains
-        self.sends_retained = True
-        self._write_server = write_server
-        self._sent = sent
-        self._sent_seq = 0
-        self._loop_thread = 0
-        #: no frame is sent before this time of the event loop
-        self._next_s = 0.0
-        self._timer: asyncio.Handle | None = None
-        self._retry: asyncio.Handle | None = None
-        #: whether the last event came alone
-        self._alone = False
-        # A publisher that can wait for the tap must not also be its reader. On the write plane, the answer to a request comes first.
-        self._sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"
-        #: whether events wait until the readers are back after an outage
-        self._held = False
-        self._repeated = 0
+        self._rule = rule
+        self._audience = audience
         self._activity = activity
         self._address = route.address
+        self._express = express
+        self._on_demand = on_demand
+        self._sends_retained = True
+        self._write_server = write_server
+        self._loop_thread = 0
+        self._retry: asyncio.Handle | None = None
+        #: whether events wait until the readers are back after an outage
+        self._held = False
         self._closing = False
-        self._first_seq = 0
-        #: when the first events left the tap
-        self._first_ms: int | None = None
-        self._frames = 0
-        self._too_large = 0
-        self._progress_ns = self._clock.mono_ns()
-        self._tracing = Tracing(self._graph)
-        propagates = flow.backpressure == "propagate"
         self._credit = (
             CreditReceiver(me, trust.book, sealing.opener, connection, records.refusals, route)
-            if propagates
+            if flow.backpressure == "propagate"
             else None
         )
         #: whether any reader sends credit
         self._credited = False
-        #: whether readers limit the route now
-        self._limited = False
-        self._final: EdgeCounters | None = None
-        self._tap = self._graph.links.tap(
-            route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
-        )
-        #: events below this number were sent, or published before this bridge
-        self._next_seq = self._graph.flow.published(route) + 1
-        self._meta_requested_ns: int | None = None
-        self._start()
+        self._writer = FrameWriter(me, trust, sealing, connection, records, route, audience, sent)
+        # A publisher that can wait for the tap must not also be its reader. On the write plane, the answer to a request comes first.
+        sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"
+        self._pacer = Pacer(self._scope, self._pump, self._pending, sends_in_publish=sends_in_publish)
+        self._queue = SendQueue(me.graph, me.clock, route, flow, self._on_ready)
 
-    def _start(self) -> None:
         if self._credit is not None:
-            self._tap.tell_credit(self._credit.credit.readers)
-        self._scope.defer(self._close_tap)
+            self._queue.tap.tell_credit(self._credit.credit.readers)
+        self._scope.defer(self._close_queue)
         self._scope.defer(self._flush)
-        if self._write_server is not None:
-            self._scope.defer(self._write_server.close)
-        self._scope.spawn_threadsafe("starting to send", self._run)
+        if write_server is not None:
+            self._scope.defer(write_server.close)
+        self._scope.spawn_threadsafe("starting to send", partial(self._run, connection, announcer))
+
+    def _pending(self) -> int:
+        return self._queue.tap.pending
 
     def _on_ready(self) -> None:
-        """Called in the publisher's thread when the tap is no longer empty."""
-        in_loop = get_ident() == self._loop_thread and self._state == "ready"
-        if in_loop and self.on_demand:
-            # Nobody waits for these events, so the store gets them first.
-            self._timer = self._timer or self._scope.call_later(UNREAD_WINDOW_S, self._on_timer)
-        elif in_loop and self._alone and self._sends_in_publish and self._timer is None:
-            self._pump()
-            self._timer = self._timer or self._scope.call_soon(self._send_burst)
-        elif in_loop:
-            self._scope.call_soon(self._pump)
-        else:
+        """Called in the publisher's thread when the queue is no longer empty."""
+        if get_ident() != self._loop_thread or self._state != "ready":
             self._scope.call_soon_threadsafe(self._pump)
-        self._progress_ns = self._clock.mono_ns()
+        elif self._on_demand:
+            # Nobody waits for these events, so the store gets them first.
+            self._pacer.send_in(UNREAD_WINDOW_S)
+        else:
+            self._pacer.event_arrived()
         self._activity.changed.add(self._address)
 
-    def _send_burst(self) -> None:
-        """Send the events that followed one that seemed to be alone."""
-        self._timer = None
-        if self._tap.pending:
-            self._on_timer()
-            self._alone = False
-
-    async def _run(self) -> None:
+    async def _run(self, connection: BrokerConnection, announcer: Announcer) -> None:
+        """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
         self._loop_thread = get_ident()
         if self._write_server is not None:
             # Writers send their requests as soon as the route is announced.
-            await self._connection.wait_for_login()
+            await connection.wait_for_login()
             await self._write_server.start(self._scope)
-        await self._prepare(self.route)
+        await connection.wait_for_login()
+        await announcer.announced(self._address)
+        if self._on_demand and self._audience.has_reader(self._address):
+            self._on_demand = False
+        await self._rule.declare_keys(self.route)
         if self._credit is not None:
             self._scope.defer(self._credit.close)
             await self._credit.start(self._on_credit)
@@ -213,15 +166,8 @@ class OutgoingBridge(Bridge):
         """Send again the frames that readers lack, then the events that waited."""
         self._held = False
         self._activity.changed.add(self._address)
-        for frame in missing:
-            self._transport.send(frame.subject, frame.data)
-        self._repeated += len(missing)
+        self._writer.repeat(missing)
         self.wake()
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        self._next_s = 0.0
-        self._pump()
 
     def _try_again(self) -> None:
         """Send events that had to wait. A tap that is not empty does not report further ones."""
@@ -240,59 +186,54 @@ class OutgoingBridge(Bridge):
     def _pump(self) -> None:
         """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
         self._activity.changed.add(self._address)
-        if self._timer is not None or self._held or self._state != "ready" or self._closing:
+        if self._held or self._state != "ready" or self._closing:
             return
         now_s = self._loop.time()
-        if now_s < self._next_s or self._transport.congested:
-            self._timer = self._scope.call_at(max(self._next_s, now_s + BATCH_WINDOW_S / 2), self._on_timer)
+        if not self._pacer.is_due(now_s, congested=self._transport.congested):
             return
         try:
             for _ in range(FRAMES_AT_ONCE_MAX):
                 if not self._send_frame():
                     return
-                self._next_s = now_s + self._window_s()
-                if not self._tap.pending:
+                self._pacer.collect_until(now_s + self._window_s())
+                if not self._queue.tap.pending:
                     return
         except Exception as error:  # noqa: BLE001 - `ready` raises it
             self._scope.fail("sending", error)
         else:
-            self._timer = self._scope.call_at(now_s, self._on_timer)
+            self._pacer.send_at(now_s)
 
     def _window_s(self) -> float:
-        if self.on_demand:
+        if self._on_demand:
             return UNREAD_WINDOW_S / 5
         if self._express:
             return 0.0
-        users = self._trust.directory.users
-        address = self.route.address
-        unread = self._write_server is not None and not users("d", address) and not users("m", address)
+        unread = self._write_server is not None and not self._audience.is_read(self._address)
         return UNREAD_WINDOW_S if unread else BATCH_WINDOW_S
 
     def _send_frame(self) -> bool:
         """Send the next batch. Return False if there is none, or it may not be sent now."""
         stamp = self._clock.stamp()
-        if not self._transport.connected or not self._may_send(self.route, stamp >> 16):
-            if self._retry is None and self._tap.pending:
+        if not self._transport.connected or not self._rule.may_seal(self.route, stamp >> 16):
+            if self._retry is None and self._queue.tap.pending:
                 self._retry = self._scope.call_later(RETRY_S, self._try_again)
             return False
-        events, size = self._limits()
-        self._limited = not (events and size)
-        batch = None if self._limited else self._tap.drain(events, size)
+        batch = self._queue.take(*self._limits())
         if batch is None:
-            if self._limited and self._credit is not None and self._tap.pending:
+            if self._queue.limited and self._credit is not None and self._queue.tap.pending:
                 self._credit.credit.note_wait()
             return False
-        self._alone = False
-        if not self._first_seq:
-            self._first_seq = batch.first_seq - self._tap.counters().dropped.get("overflow_oldest", 0)
-            self._first_ms = self._clock.mono_ms()
-        self._send(batch, stamp)
-        self._sent_seq = batch.last_seq
-        self._next_seq = batch.last_seq + 1
+        self._pacer.alone = False
+        if self._on_demand:
+            self._writer.skip(batch)
+            sent = True
+        else:
+            sent = self._writer.write(batch, stamp)
+        self._queue.done(batch.last_seq, sent=sent)
         self._activity.changed.add(self._address)
         if self._credit is not None:
             self._credit.credit.sent(batch.last_seq, len(batch.payload))
-        self._alone = batch.count == 1
+        self._pacer.alone = batch.count == 1
         return True
 
     def _limits(self) -> tuple[int, int]:
@@ -302,87 +243,33 @@ class OutgoingBridge(Bridge):
         events, size = self._credit.credit.left()
         return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
 
-    def _send(self, batch: Any, stamp: int) -> None:
-        if self.on_demand:
-            self._progress_ns = self._clock.mono_ns()
-            if batch.sampled:
-                self._tracing.bridged(batch, None)
-            return
-        try:
-            frames, metadata = self._sealed(batch, stamp)
-            headers = self._records.recorder.hops.headers(batch) if batch.sampled else None
-            for frame in frames:
-                self._publish(self._whole_subject, frame.whole(), batch.last_seq, stamp, headers)
-                headers = None
-            if self._sends_metadata():
-                self._publish(self._meta_subject, metadata().meta_only(), batch.last_seq, stamp)
-            self._frames += len(frames)
-            self._progress_ns = self._clock.mono_ns()
-            error = None
-        except TooLarge as too_large:
-            # One event that is too large even for chunks. The reader sees the gap, and the counters show it here.
-            self._too_large += batch.count
-            error = too_large.code
-        if batch.sampled:
-            self._tracing.bridged(batch, error)
+    def reader_asked(self, *, metadata: bool) -> None:
+        """Send from now on, because a reader has asked for the route. Its heartbeat may not have arrived yet."""
+        self._on_demand = False
+        if metadata:
+            self._writer.metadata_requested()
 
-    def _publish(
-        self, subject: str, data: bytes, last_seq: int, stamp: int, headers: dict[str, str] | None = None
-    ) -> None:
-        self._transport.send(subject, data, headers=headers)
-        self._sent.add(SentFrame(subject, data, last_seq, stamp >> 16))
+    @property
+    def sends_retained(self) -> bool:
+        """Whether a new reader first gets the values that the route retains."""
+        return self._sends_retained
 
-    def metadata_requested(self) -> None:
-        """Send metadata from now on, because a reader asked for it whose heartbeat may not have arrived yet."""
-        self._meta_requested_ns = self._clock.mono_ns()
-
-    def _sends_metadata(self) -> bool:
-        requested_ns = self._meta_requested_ns
-        if requested_ns is not None and self._clock.mono_ns() - requested_ns < META_REQUESTED_NS:
-            return True
-        return self._wants_metadata(self.route.addr.text)
+    def withhold_retained(self) -> None:
+        """Give new readers no retained values from now on."""
+        self._sends_retained = False
 
     @property
     def next_seq(self) -> int:
         """The first event that is still to be sent. A new reader has to fetch those before it."""
-        return self._next_seq
+        return self._queue.next_seq
 
     def beginning(self) -> Beginning | None:
-        """The first number that was offered to readers, and how many ms ago."""
-        if self._first_ms is None:
-            return None
-        return Beginning(self._first_seq, self._clock.mono_ms() - self._first_ms)
-
-    def _sealed(self, batch: Any, stamp: int) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
-        """The frames of a batch, one or several chunks, and a function that returns the frame for readers of metadata.
-
-        :raises TooLarge: if it is too large even for chunks
-        """
-        schema = self.route.schema
-        fields: BatchFields = {
-            "schema_id": schema.id,
-            "first_seq": batch.first_seq,
-            "count": batch.count,
-            "hlc": stamp,
-            "policy_epoch": self._trust.policy_epoch,
-            "compress": schema.compress == "safe" and not batch.mixed_sources,
-            "secrecy": self.route.secrecy,
-        }
-        sealer = self._sealer
-        address = self.route.addr
-        meta = batch.meta
-        payload = batch.payload
-        if len(meta) + len(payload) <= INLINE_BYTES_MAX:
-            frame = sealer.events(address, meta=meta, payload=payload, **fields)
-            return [frame], lambda: frame
-        chunks = sealer.chunks(address, meta=meta, payload=payload, **fields)
-        # Readers of metadata get a frame without the payload.
-        return chunks, lambda: sealer.events(address, meta=meta, payload=b"", **fields)
+        """See `SendQueue.beginning`."""
+        return self._queue.beginning()
 
     def stalled_s(self) -> float:
-        """Seconds since the last event was sent, while events wait; 0 if none waits, or readers limit the route."""
-        waits = self._tap.pending and not self._limited
-        return (self._clock.mono_ns() - self._progress_ns) / 1e9 if waits else 0.0
+        """See `SendQueue.stalled_s`."""
+        return self._queue.stalled_s()
 
     def heartbeat_sent(self) -> None:
         """Note that we sent a heartbeat, which readers have to answer with their credit."""
@@ -390,40 +277,24 @@ class OutgoingBridge(Bridge):
             self._credit.heartbeat_sent()
 
     def checkpoint(self) -> Checkpoint:
-        """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
-        published = self._graph.flow.published(self.route)
-        counters = self._counted()
-        generation, frame_ctr = self._sealer.standing(self.route.addr)
-        return Checkpoint(
-            address=self.route.addr.text,
-            schema_id=self.route.schema.id,
-            schema_name=self.route.schema.name[:SHORT_TEXT_MAX],
-            published=published,
-            first_seq=self._first_seq,
-            offered=counters.offered,
-            # Readers would count the frames that are to be sent again as lost.
-            sent_seq=0 if self._held else self._sent_seq,
-            pending=counters.pending,
-            dropped=dict(counters.dropped),
-            generation=generation,
-            frame_ctr=frame_ctr,
-        )
+        """The counters for a heartbeat."""
+        return self._queue.checkpoint(*self._writer.standing(), held=self._held)
 
     @property
     def counters(self) -> dict[str, Any]:
         """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `repeated` (frames sent again after an
         outage), `too_large` and `credit`; for a request route also `writes`.
         """
-        counters = self._counted()
+        counters = self._queue.counters()
         more = {} if self._write_server is None else {"writes": self._write_server.counters}
         return more | {
             "offered": counters.offered,
             "delivered": counters.delivered,
             "dropped": dict(counters.dropped),
             "pending": counters.pending,
-            "frames": self._frames,
-            "repeated": self._repeated,
-            "too_large": self._too_large,
+            "frames": self._writer.frames,
+            "repeated": self._writer.repeated,
+            "too_large": self._writer.too_large,
             "credit": self._credit_counters(),
         }
 
@@ -439,23 +310,14 @@ class OutgoingBridge(Bridge):
             "readers": readers,
         }
 
-    def _counted(self) -> EdgeCounters:
-        return self._tap.counters() if self._final is None else self._final
-
     async def _flush(self) -> None:
         self._closing = True
         while self._send_frame():
             if self._transport.congested:
                 await self._transport.drained()
 
-    def _close_tap(self) -> None:
+    def _close_queue(self) -> None:
         self._become_closed()
         self._held = False
         self._activity.changed.add(self._address)
-        last = self._tap.counters()
-        self._tap.close()
-        # For the last heartbeat: events that could not be sent are lost with the tap.
-        lost = {"closed": last.pending} if last.pending else {}
-        self._final = EdgeCounters(
-            last.offered, last.delivered, {**last.dropped, **lost}, replayed=last.replayed
-        )
+        self._queue.close()

@@ -75,9 +75,7 @@ class RetainedServer:
         bridge = self._bridges.outgoing.get(address.text)
         if bridge is None or bridge.state == "closed":
             return RetainedRoute(denied=f"{self._me.name} does not share {address.short}"), 0
-        bridge.on_demand = False
-        if action is Action.META_READ:
-            bridge.metadata_requested()
+        bridge.reader_asked(metadata=action is Action.META_READ)
         page = self._page(sender, query, bridge, left) if bridge.sends_retained else _Page([], False, 0)
         row = RetainedRoute(
             schema_id=bridge.route.schema.id,

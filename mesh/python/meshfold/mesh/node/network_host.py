@@ -59,7 +59,7 @@ class NetworkHost:
 
     def withhold_retained(self, route: Route[Any]) -> None:
         """Do not send the retained values of a shared route to new readers."""
-        self._bridges.outgoing[route.address].sends_retained = False
+        self._bridges.outgoing[route.address].withhold_retained()
 
     def window(self, share: Bridge, reader: str, capacity: int) -> ReaderWindow:
         """Make the producers of a durable route wait while the node `reader` lacks `capacity` of its events."""

@@ -8,7 +8,6 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
@@ -255,17 +254,18 @@ class Node:
         """
         self._check_contract(contract)
         if grace is not None:
-            self._running().bridge_factory.limit_grace(r, grace)
+            self._running().bridge_factory.rule.limit_grace(r, grace)
         session = self._running()
         storing = (keep, keep_bytes, keep_events, outbox_bytes, token)
-        live = partial(session.bridge_factory.share, r, express, fence)
         if contract != "at_most_once":
             from meshfold.mesh.store.options import ShareOptions
 
-            return session.durable.share(r, ShareOptions.of(contract, *storing), flow, live)
+            return session.durable.share(
+                r, ShareOptions.of(contract, *storing), flow, express=express, fence=fence
+            )
         if any(option is not None for option in storing):
             raise WiringError("at_most_once stores nothing", fix='pass contract="at_least_once"', item=r.text)
-        return live(flow)
+        return session.bridge_factory.share(r, express, fence, flow)
 
     def store_payload(self, event: Event[Any], timeout: float = 30.0) -> Reply[None]:
         """Copy the file of an event to the broker, encrypted, so that readers can open it while this node is offline.

@@ -17,12 +17,14 @@ from meshfold.core import Graph
 from meshfold.core.concurrency.scope import Scope, error_text
 from meshfold.core.errors import ConfigError, MeshfoldError
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.factory import BridgeFactory
 from meshfold.mesh.live.missed_frames import MissedFrames
 from meshfold.mesh.live.payloads.client import PayloadClient
 from meshfold.mesh.live.payloads.server import PayloadServer
 from meshfold.mesh.live.resumption import Resumption
 from meshfold.mesh.live.retained_client import RetainedClient
 from meshfold.mesh.live.retained_server import RetainedServer
+from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.directory import Directory
@@ -33,7 +35,6 @@ from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.node.bridge_factory import BridgeFactory
 from meshfold.mesh.node.failover import Failover
 from meshfold.mesh.node.failure_log import FailureLog
 from meshfold.mesh.node.graph_queries import answer_graph_queries
@@ -154,7 +155,7 @@ class Session:
         self._create_live_parts(bridge_scope)
         self._durable: DurableRoutes | None = None
         self.failover = self._create_failover()
-        bridges.on_producer_ended = self.failover.producer_ended
+        bridges.on_producer_ended(self.failover.producer_ended)
         self._answer_queries()
 
     def _create_voter_role(self, clock_check: ClockCheck) -> VoterRole:
@@ -243,6 +244,7 @@ class Session:
         )
         retained = RetainedClient(scope.child("retained values"), requester, trust.directory)
         RetainedServer(me, trust, responder, bridges)
+        rule = SealingRule(self.sealing.keyring, self.policy_sync, self.voter_client)
         self.bridge_factory = BridgeFactory(
             me,
             trust,
@@ -252,9 +254,9 @@ class Session:
             bridge_scope,
             bridges,
             self.policy_sync,
-            self.voter_client,
+            rule,
             retained,
-            self.presence.contacts,
+            self.presence.contacts.audience,
             discovery,
         )
         self._stages.work.defer(self._payload_client().close)
@@ -316,8 +318,8 @@ class Session:
             records.audit,
             responder,
             self.policy_sync,
-            bridges.shared,
-            self.bridge_factory.in_grace,
+            bridges,
+            self.bridge_factory.rule,
         )
 
     def _payload_client(self) -> PayloadClient:
@@ -351,7 +353,7 @@ class Session:
             self.requester,
             self.voter_client,
             self.policy_sync,
-            self.bridge_factory.may_send,
+            self.bridge_factory.rule,
         )
         payloads = StoredPayloads(
             self.me.graph, self.connection.subjects, self.records.refusals, self.voter_client, log
@@ -364,6 +366,7 @@ class Session:
             self._stages.durable,
             self.responder,
             self.bridges,
+            self.bridge_factory,
             log,
             payloads,
         )

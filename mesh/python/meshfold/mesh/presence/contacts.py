@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from meshfold.core.model.registry import Action
+from meshfold.mesh.live.audience import Audience
 from meshfold.mesh.live.bridges import Bridges
 from meshfold.mesh.member.authorization import grants_about
-from meshfold.mesh.member.directory import MEMBER_TIMEOUT_S
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
@@ -59,11 +59,7 @@ class Contacts:
         self._trust = trust
         self._subjects = subjects
         self._bridges = bridges
-        #: contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes that concern both of
-        #: us. The form is empty for a route that the contact owns.
-        self.introduced: dict[bytes, set[RouteUse]] = {}
-        #: when a node that sends no heartbeats last said that it reads the metadata of a shared route, by address
-        self._metadata_asked_ns: dict[str, int] = {}
+        self.audience = Audience(trust.directory, me.clock)
         #: the routes of our last heartbeat, and their addresses
         self._routes: list[Checkpoint] = []
         self._addresses: list[str] = []
@@ -99,7 +95,7 @@ class Contacts:
             self._routes = heartbeat.routes
             self._addresses = [route.address for route in heartbeat.routes]
         ours = self._addresses, heartbeat.reads, heartbeat.grants
-        theirs = trust.directory.revision, dict(self.introduced), voters
+        theirs = trust.directory.revision, dict(self.audience.introduced), voters
         basis = ours, theirs, trust.book.verifications, trust.policy_epoch
         if basis == self._planned_for and now_ms - self._planned_ms < PLAN_MS:
             self._planned_for = basis
@@ -172,7 +168,7 @@ class Contacts:
             last = directory.last(tag)
             if last is not None and not directory.gone(tag, SILENT_S):
                 yield tag, [RouteUse.parse(text) for text in last.reads]
-        for tag, uses in self.introduced.items():
+        for tag, uses in self.audience.introduced.items():
             if directory.last(tag) is None or directory.gone(tag, SILENT_S):
                 yield tag, [use for use in uses if use.form]
 
@@ -180,19 +176,6 @@ class Contacts:
         """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""
         for use in uses:
             if use.form == "m" and use.address in self._bridges.outgoing:
-                self._metadata_asked_ns[use.address] = self._me.clock.mono_ns()
+                self.audience.metadata_asked(use.address)
         addresses = {use.address for use in uses}
         return self._cut(heartbeat, [one for one in heartbeat.routes if one.address in addresses], [])
-
-    def has_reader(self, address: str) -> bool:
-        """Whether a node reads the events of a route live, as it has said itself or the voters have."""
-        wanted = RouteUse("d", address)
-        introduced = any(wanted in uses for uses in self.introduced.values())
-        return introduced or bool(self._trust.directory.users("d", address))
-
-    def wants_metadata(self, address: str) -> bool:
-        """Whether a living node reads the metadata of a route without its payloads."""
-        if self._trust.directory.users("m", address):
-            return True
-        asked_ns = self._metadata_asked_ns.get(address)
-        return asked_ns is not None and self._me.clock.mono_ns() - asked_ns < MEMBER_TIMEOUT_S * 1e9

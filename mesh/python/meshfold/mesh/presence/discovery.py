@@ -145,7 +145,7 @@ class Discovery:
             # The voters should know what we use and own before they are asked who else does.
             await self._heartbeats.beat()
         await self._introductions.run_round()
-        introduced = self._contacts.introduced
+        introduced = self._contacts.audience.introduced
         if self._me.quiet:
             await all_of(self._follow(tag) for tag in introduced)
         elif introduced:

@@ -133,7 +133,7 @@ class Introductions:
                 identities[identity.tag] = row.identity
                 routes = introduced.setdefault(identity.tag, set())
                 routes.update(map(RouteUse.parse, row.uses), (RouteUse("", address) for address in row.owns))
-        self._contacts.introduced = introduced
+        self._contacts.audience.introduced = introduced
         self._saved.add(
             {tag.hex(): self._to_save(tag, raw, introduced[tag]) for tag, raw in identities.items()}
         )
@@ -143,7 +143,7 @@ class Introductions:
         used = {RouteUse.parse(use).address for use in self._bridges.reads() if use not in asked}
         kept = {
             tag: {use for use in routes if (use.address not in asked if use.form else use.address in used)}
-            for tag, routes in self._contacts.introduced.items()
+            for tag, routes in self._contacts.audience.introduced.items()
         }
         return {tag: routes for tag, routes in kept.items() if routes}
 

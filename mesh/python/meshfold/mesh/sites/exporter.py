@@ -18,7 +18,8 @@ from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.sites.chunk_runs import fill_parcels
 from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.folder import Settings
-from meshfold.mesh.sites.journal import Journal, Lane
+from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
 from meshfold.mesh.sites.mirror import split_frame
 from meshfold.mesh.sites.rules import covered

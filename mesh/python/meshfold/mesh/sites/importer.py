@@ -13,7 +13,8 @@ from meshfold.core import Route
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.site_names import METADATA
 from meshfold.mesh.protocol.store import Checked, Declared
-from meshfold.mesh.sites.journal import Journal, Lane
+from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.mirror import wrap
 from meshfold.mesh.sites.rules import Rules
 from meshfold.mesh.store import DurableLog, Origin, Retention, Sections

@@ -6,17 +6,17 @@ import contextlib
 import sqlite3
 from collections.abc import Generator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
-from meshfold.mesh.sites.chunk_runs import RUN_MAX, OpenRun
+from meshfold.mesh.sites.chunk_runs import RUN_MAX
+from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.messages import Mark, Parcel, encode
 from meshfold.mesh.sites.rules import Budget
-from meshfold.mesh.store.position import Seen
 from meshfold.mesh.store.sqlite import connect, typed_errors
 
-__all__ = ("LANES_MAX", "Gap", "Journal", "Lane", "Totals", "open_journal")
+__all__ = ("LANES_MAX", "Journal", "Totals", "open_journal")
 
 #: Routes in each direction.
 LANES_MAX: Final = 256
@@ -30,51 +30,6 @@ CREATE INDEX IF NOT EXISTS unstored ON overtaking (lane, stored);
 CREATE TABLE IF NOT EXISTS runs (lane INT, low INT, high INT, PRIMARY KEY (lane, high));
 CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 """
-
-
-class Gap(NamedTuple):
-    """Parcels that the sender gave up: those after a mark, up to the floor of its signed offer."""
-
-    after: Mark
-    offer: bytes
-
-
-class Lane(msgspec.Struct):
-    """One route in one direction. The journal has its parcels after `floor`, up to `head`, and the early ones."""
-
-    key: int
-    route: str
-    outgoing: bool
-    #: names one hash chain; the sender chooses another if the ends disagree
-    id: bytes
-    latest: bool
-    floor: Mark = Mark()
-    head: Mark = Mark()
-    #: the last signed checkpoint of the other end, its head, when it came, and the lag in an offer
-    statement: bytes = b""
-    theirs: Mark = Mark()
-    stated_ms: int = 0
-    stated_lag_ms: int = 0
-    #: the numbers that were ever sent
-    sent: Seen = msgspec.field(default_factory=Seen)
-    #: parcels that reached the receiver ahead of missing ones. They have no mark yet
-    early: Seen = msgspec.field(default_factory=Seen)
-    early_events: int = 0
-    early_bytes: int = 0
-    open_run: OpenRun = msgspec.field(default_factory=OpenRun)
-    #: events in gaps, and the last gaps
-    missed: int = 0
-    gaps: list[Gap] = []
-    #: parcels that are in this mesh's store (incoming), or were acknowledged to their producers (outgoing)
-    done: int = 0
-    #: the generation of that store (incoming), or the position in it (outgoing)
-    place: bytes = b""
-    #: number and digest of the mirror's entries whose loss the voters might not notice yet
-    entries: list[tuple[int, bytes]] = []
-    #: events that the sender's store had lost, or that could not be verified, before they came into the lane
-    skipped: int = 0
-    #: why the receiver takes nothing
-    refused: str = ""
 
 
 class Totals(msgspec.Struct):
@@ -164,7 +119,7 @@ class Journal:
         oldest = (max(lane.theirs.parcels, lane.floor.parcels) if lane.outgoing else lane.done) + 1
         since_ms = self.entry(lane, oldest)[1] if oldest <= lane.head.parcels else now_ms
         if not lane.outgoing and lane.head.parcels < lane.theirs.parcels:
-            since_ms = min(since_ms, lane.stated_ms - lane.stated_lag_ms)
+            since_ms = min(since_ms, lane.statement.at_ms - lane.statement.lag_ms)
         return max(0, now_ms - since_ms)
 
     def end_run(self, lane: Lane, length: int) -> None:
@@ -183,7 +138,7 @@ class Journal:
 
     def overtake(self, lane: Lane, first: int, last: int) -> None:
         """Let a run be stored in the mesh before earlier parcels, if all of it has arrived."""
-        arrived = last <= lane.head.parcels or lane.early.leading(first, last) > last - first
+        arrived = last <= lane.head.parcels or lane.early.numbers.leading(first, last) > last - first
         if arrived and last - first < RUN_MAX:
             rows = ((lane.key, number) for number in range(max(first, lane.done + 1), last + 1))
             self._db.executemany("INSERT OR IGNORE INTO overtaking VALUES (?, ?, 0)", rows)
@@ -193,23 +148,18 @@ class Journal:
         self._db.execute(
             "INSERT INTO parcels VALUES (?, ?, ?, NULL, ?)", (lane.key, number, at_ms, encode(parcel))
         )
-        lane.early.add(number, number)
-        lane.early_events += parcel.events
-        lane.early_bytes += parcel.size_bytes
+        lane.early.add(number, parcel)
 
-    def _release(self, lane: Lane) -> tuple[int, Parcel]:
+    def _release(self, lane: Lane, number: int) -> Parcel:
         """Return the first early parcel, which is then not early any more."""
-        number, last = lane.early.ranges[0]
-        lane.early.ranges[:1] = [(number + 1, last)] if number < last else []
         parcel = self.parcel(lane, number)
-        lane.early_events -= parcel.events
-        lane.early_bytes -= parcel.size_bytes
-        return number, parcel
+        lane.early.remove_first(parcel)
+        return parcel
 
     def close_up(self, lane: Lane, at_ms: int) -> None:
         """Move the head over the early parcels that follow it."""
-        while lane.early.ranges and lane.early.ranges[0][0] == lane.head.parcels + 1:
-            self.append(lane, self._release(lane)[1], at_ms)
+        while lane.early.first == lane.head.parcels + 1:
+            self.append(lane, self._release(lane, lane.head.parcels + 1), at_ms)
 
     def _has_overtaken(self, lane: Lane, number: int) -> bool:
         query = "SELECT 1 FROM overtaking WHERE lane = ? AND number = ? AND stored"
@@ -243,8 +193,8 @@ class Journal:
         """Go on from a mark. Only early parcels behind it stay, if the chain is the same. Return the events that overtook before it."""
         last = floor.parcels if lane_id == lane.id else 2**62
         events = 0
-        while lane.early.ranges and lane.early.ranges[0][0] <= last:
-            number, parcel = self._release(lane)
+        while (number := lane.early.first) is not None and number <= last:
+            parcel = self._release(lane, number)
             events += parcel.events if lane_id == lane.id and self._has_overtaken(lane, number) else 0
         self._remove(lane, last)
         lane.id = lane_id

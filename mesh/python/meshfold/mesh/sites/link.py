@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
-from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -20,14 +18,10 @@ from meshfold.core.concurrency.tasks import wait_for_event
 from meshfold.core.errors import (
     ConfigError,
     FrameRejected,
-    GrantDenied,
     MeshfoldError,
-    TooLarge,
-    TransportClosed,
     WiringError,
 )
 from meshfold.core.model.registry import Action
-from meshfold.core.ports import Message, TransportEvent
 from meshfold.mesh.member.authorization import administers, holds_action
 from meshfold.mesh.member.enrolment.link_grants import carried, carries, selects
 from meshfold.mesh.protocol.lineage import SITE_WHY
@@ -40,13 +34,13 @@ from meshfold.mesh.sites.folder import LinkFolder, Settings
 from meshfold.mesh.sites.importer import Importer
 from meshfold.mesh.sites.journal import LANES_MAX, Journal, open_journal
 from meshfold.mesh.sites.listener import serve
-from meshfold.mesh.sites.messages import WINDOW_BYTES, Answer, Ask
+from meshfold.mesh.sites.messages import Answer, Ask
 from meshfold.mesh.sites.parts import Parts
 from meshfold.mesh.sites.queries import LinkNode, SiteQueries
+from meshfold.mesh.sites.relay_connection import RelayConnection
 from meshfold.mesh.sites.report import describe
 from meshfold.mesh.sites.rules import covered
-from meshfold.mesh.store.entry import ENTRY_BYTES_MAX
-from meshfold.mesh.transport import Login, NatsTransport
+from meshfold.mesh.transport import Login
 from meshfold.mesh.transport.nats import check_urls
 from meshfold.security import Identity
 from meshfold.security.recipient import Recipient
@@ -60,11 +54,6 @@ RETRY_S: Final = 2.0
 MEET_S: Final = 0.2
 #: Seconds between two commits, at least.
 STEP_S: Final = 0.01
-#: Bytes that wait for the endpoint, each message counted with 1 KiB more. What is dropped beyond that is repaired.
-INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES
-#: The largest message has a full entry and a voucher.
-MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + 8192
-SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
 
 _log = logging.getLogger("meshfold.mesh")
 
@@ -106,8 +95,6 @@ class _Link:
         self._folder = folder
         self._invitation = settings.invitation
         self._log = parts.durable.log
-        self._voters = parts.voter_client
-        self._policy_sync = parts.policy_sync
         self._site = folder.site
         self._settings = settings
         self._rules = settings.rules
@@ -127,14 +114,16 @@ class _Link:
             refusal=self._refusal,
             new_id=partial(os.urandom, 8),
         )
-        ends = "ba" if settings.invited_until_ms is None else "ab"
-        self._ours, self._theirs = (f"mflink.{tunnel.id.hex()}.{end}" for end in ends)
-        self._transport: NatsTransport | None = None
-        #: when the relay last refused a subject
-        self._denied_ms = 0
-        self._inbox: deque[bytes] = deque()
-        self._inbox_bytes = 0
         self._wake = asyncio.Event()
+        self._relay = RelayConnection(
+            scope,
+            me.clock,
+            journal.totals,
+            tunnel.id,
+            invites=settings.invited_until_ms is not None,
+            wake=self._wake,
+            note=partial(self._note, "relay"),
+        )
         self._exported: set[str] = set()
         self._importers: dict[str, Importer] = {}
         self._address = lru_cache(2 * LANES_MAX)(Address.parse)
@@ -172,7 +161,7 @@ class _Link:
         grants = self._book.grants_of(self._me.identity.tag)
         allowed = selects(self._rules.routes, route) and carries(grants, route, self._invitation)
         # A node that hears no voter would not learn of a revocation.
-        return allowed and self._policy_sync.may_send(None)
+        return allowed and self._parts.policy_sync.may_send(None)
 
     def _refusal(self, lane: str) -> str:
         route = address_of(lane)
@@ -218,10 +207,8 @@ class _Link:
 
     def start(self, url: str, login: Login | None, listen: str | None) -> None:
         if listen:
-            self._keep(
-                "server", partial(serve, self._folder.path, listen, f"{self._ours.rpartition('.')[0]}.>")
-            )
-        self._keep("relay", partial(self._connect, url, login))
+            self._keep("server", partial(serve, self._folder.path, listen, self._relay.pattern))
+        self._keep("relay", partial(self._relay.run, url, login, RETRY_S))
         self._keep("store", self._check_store, self._rules.interval_s)
         if self._rules.routes:
             self._keep("routes", self._find_routes)
@@ -236,61 +223,15 @@ class _Link:
 
     def _step(self) -> None:
         now = self._now()
-        while self._inbox:
-            self._endpoint.receive(self._inbox.popleft(), now)
-        self._inbox_bytes = 0
+        for message in self._relay.received():
+            self._endpoint.receive(message, now)
         while self._endpoint.queries:
             self._scope.isolate(
                 "answering the other site", self._queries.take(self._endpoint.queries.popleft())
             )
-        transport = self._transport
-        online = transport is not None and transport.connected and not transport.congested
-        for message in self._endpoint.poll(now, online=online):
-            assert transport is not None
-            with contextlib.suppress(TooLarge):  # `_relay_problem` reports it.
-                transport.send(self._theirs, message)
+        for message in self._endpoint.poll(now, online=self._relay.online):
+            self._relay.send(message)
         self._import()
-
-    async def _connect(self, url: str, login: Login | None, working: Callable[[], None]) -> None:
-        transport = NatsTransport(url, name="link", login=login, inbox_prefix=f"{self._ours}.inbox")
-        transport.on_event(self._on_relay_event)
-        try:
-            await transport.connect(self._scope)
-            await transport.subscribe(self._ours, self._on_message)
-            self._transport = transport
-            working()
-            while True:
-                await asyncio.sleep(RETRY_S)
-                self._note("relay", self._relay_problem(transport))
-        except GrantDenied:
-            self._note("relay", SUBJECTS_DENIED)
-        except TransportClosed as error:
-            fix = "name a valid one with --relay-creds" if error.fields.get("login") else "does it run?"
-            self._note("relay", f"{error.what}; {fix}")
-        finally:
-            self._transport = None
-            await transport.close()
-
-    def _on_relay_event(self, event: TransportEvent) -> None:
-        if event.kind in ("permission", "connected"):
-            self._denied_ms = self._me.clock.now_ms() if event.kind == "permission" else 0
-
-    def _relay_problem(self, transport: NatsTransport) -> str:
-        if not transport.connected:
-            return "the connection is lost"
-        if self._denied_ms > self._journal.totals.heard_ms:
-            return SUBJECTS_DENIED
-        if transport.max_payload_bytes < MESSAGE_BYTES_MAX:
-            return "it refuses large messages; set its max_payload to 1MB"
-        return ""
-
-    def _on_message(self, message: Message) -> None:
-        self._inbox_bytes += len(message.data) + 1024
-        if self._inbox_bytes <= INBOX_BYTES_MAX:
-            self._inbox.append(message.data)
-        else:
-            self._journal.totals.reject("limit")
-        self._wake.set()
 
     async def _meet(self) -> None:
         """Return when the voters of the other site are known. No key can be encrypted before that."""
@@ -354,7 +295,7 @@ class _Link:
         theirs = self._settings.theirs
         for name, lane in journal.incoming.items():
             if name in self._importers:
-                if lane.done < lane.head.parcels or (lane.early.ranges and journal.unstored(lane)):
+                if lane.done < lane.head.parcels or (lane.early.numbers.ranges and journal.unstored(lane)):
                     self._importers[name].wake.set()
             elif theirs is not None:
                 address = self._address(address_of(name))
@@ -366,7 +307,7 @@ class _Link:
     async def _check_store(self, working: Callable[[], None]) -> None:
         """Have the voters check the stream. That is done once in each interval, so a loss is found within two."""
         asked: dict[Importer, list[tuple[int, bytes]]] = {}
-        for importer in [one for name, one in self._importers.items() if not self._refusal(name)]:
+        for importer in [self._importers[name] for name in self._importers if not self._refusal(name)]:
             if sum(map(len, asked.values())) + len(importer.unchecked) > CHECKED_MAX:
                 await self._check(asked)
                 asked = {}
@@ -381,6 +322,6 @@ class _Link:
             for importer, entries in asked.items()
             for seq, digest in entries
         ]
-        found = await self._voters.ask(DURABLE_CHECK, Check(sought))
+        checked = await self._parts.voter_client.ask(DURABLE_CHECK, Check(sought))
         for importer, entries in asked.items():
-            importer.check(entries, found)
+            importer.check(entries, checked)

@@ -20,7 +20,8 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.sites.collector import Collector
 from meshfold.mesh.sites.exporter import Exporter
 from meshfold.mesh.sites.folder import Settings
-from meshfold.mesh.sites.journal import Journal, Lane
+from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.merge import Merge
 from meshfold.mesh.sites.reader import SiteFollower, SiteSource
 from meshfold.mesh.store.routes import DurableRoutes

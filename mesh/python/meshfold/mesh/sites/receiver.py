@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.sites.journal import LANES_MAX, Gap, Journal, Lane
+from meshfold.mesh.sites.journal import LANES_MAX, Journal
+from meshfold.mesh.sites.lane import Gap, Lane, Statement
 from meshfold.mesh.sites.messages import (
     RANGES_MAX,
     VOUCHERS_MAX,
@@ -81,14 +82,11 @@ class Receiver:
             self._jump(lane, offer, statement)
             journal.close_up(lane, wall_ms)
         if lane.id == offer.lane:
-            lane.theirs = offer.head
-            lane.statement = statement
-            lane.stated_ms = wall_ms
-            lane.stated_lag_ms = offer.lag_ms
+            lane.statement = Statement(statement, offer.head, wall_ms, offer.lag_ms)
         if lane.refused:
             return Receipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         rules = self._rules
-        early = tuple(lane.early.ranges), lane.early_events, lane.early_bytes > rules.keep_bytes
+        early = tuple(lane.early.numbers.ranges), lane.early.events, lane.early.size_bytes > rules.keep_bytes
         return Receipt(lane.id, offer.serial, lane.head, lane.missed, *early, rules.rank(route), rules.budget)
 
     def _jump(self, lane: Lane, offer: Offer, statement: bytes) -> None:
@@ -104,7 +102,7 @@ class Receiver:
         """Take a parcel. One that does not fit now is ignored: no receipt names it, so it comes again."""
         journal = self._journal
         number = data.number
-        lane = next((one for one in journal.incoming.values() if one.id == data.lane), None)
+        lane = next((known for known in journal.incoming.values() if known.id == data.lane), None)
         if lane is None or self._refuses(lane.route):
             return
         parcel = self._complete(lane, data.parcel)
@@ -115,13 +113,13 @@ class Receiver:
                 journal.overtake(lane, *data.overtakes)
 
     def _fits(self, lane: Lane, number: int) -> bool:
-        early = lane.early
+        early = lane.early.numbers
         if number <= lane.head.parcels + 1:
             return number > lane.head.parcels
-        if early.leading(number, number) or lane.early_bytes > self._rules.keep_bytes + SPARE_BYTES:
+        if early.leading(number, number) or lane.early.size_bytes > self._rules.keep_bytes + SPARE_BYTES:
             return False
         return len(early.ranges) < RANGES_MAX or any(
-            early.leading(one, one) for one in (number - 1, number + 1)
+            early.leading(beside, beside) for beside in (number - 1, number + 1)
         )
 
     def _complete(self, lane: Lane, parcel: Parcel) -> Parcel | None:

@@ -16,7 +16,8 @@ from meshfold.mesh.protocol.link_report import LaneRow, LinkReport, LinkState, S
 from meshfold.mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold.mesh.sites.endpoint import SILENT_INTERVALS
 from meshfold.mesh.sites.folder import LinkFolder, Settings
-from meshfold.mesh.sites.journal import Journal, Lane, open_journal
+from meshfold.mesh.sites.journal import Journal, open_journal
+from meshfold.mesh.sites.lane import Lane
 from meshfold.mesh.sites.messages import Mark, Offer, Parcel, Receipt, decode, events_of
 from meshfold.mesh.store.entry import unpack
 from meshfold.security import Header
@@ -156,8 +157,8 @@ def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> LaneRow:
         metadata=lane.route.endswith(METADATA),
         direction="out" if lane.outgoing else "in",
         mirror=None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
-        delivered=clamp(max(0, reached.events + lane.early_events - _missed(lane))),
-        backlog=clamp(max(0, goal.events - reached.events - lane.early_events)),
+        delivered=clamp(max(0, reached.events + lane.early.events - _missed(lane))),
+        backlog=clamp(max(0, goal.events - reached.events - lane.early.events)),
         backlog_bytes=clamp(max(0, goal.size_bytes - reached.size_bytes)),
         lag_s=clamp(max(0, journal.lag_ms(lane, now_ms))) / 1000,
         missed=clamp(_missed(lane)),
@@ -183,7 +184,7 @@ def _signed(settings: Settings, statement: bytes) -> Offer | Receipt | None:
 
 
 def _compare(settings: Settings, journal: Journal, lane: Lane) -> LaneVerdict:
-    signed = _signed(settings, lane.statement)
+    signed = _signed(settings, lane.statement.signed)
     theirs = signed.head if signed is not None and signed.lane == lane.id else Mark()
     differs = theirs != lane.theirs or journal.contradicts(lane, theirs)
     mark = lane.floor
@@ -209,7 +210,7 @@ def _compare(settings: Settings, journal: Journal, lane: Lane) -> LaneVerdict:
         direction="out" if lane.outgoing else "in",
         result="differs" if differs else "gaps" if missed else "equal" if theirs == mark else "behind",
         ours=Digest(mark.events, mark.digest.hex()),
-        theirs=SignedDigest(theirs.events, theirs.digest.hex(), lane.stated_ms),
+        theirs=SignedDigest(theirs.events, theirs.digest.hex(), lane.statement.at_ms),
         missed=missed,
         gaps=gaps,
         events=events,

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from meshfold.mesh.protocol.site_names import address_of
-from meshfold.mesh.sites.journal import Journal, Lane
+from meshfold.mesh.sites.journal import Journal
+from meshfold.mesh.sites.lane import Lane, Statement
 from meshfold.mesh.sites.messages import (
     IN_FLIGHT_MAX,
     VOUCHERS_MAX,
     WINDOW_BYTES,
     Data,
-    Mark,
     Offer,
     Parcel,
     Receipt,
@@ -100,11 +100,9 @@ class Sender:
         elif highest > lane.head.parcels or self._journal.contradicts(lane, head):
             self._reset()
         else:
-            lane.theirs = head
             lane.missed = receipt.missed
-            lane.early_events = receipt.early_events
-            lane.statement = statement
-            lane.stated_ms = wall_ms
+            lane.early.events = receipt.early_events
+            lane.statement = Statement(statement, head, wall_ms)
             self.rank = receipt.rank if self._own_rank is None else self._own_rank
             self._journal.totals.their_budget = receipt.budget
             self._open = True
@@ -112,14 +110,16 @@ class Sender:
             self._confirm(receipt)
 
     def _confirm(self, receipt: Receipt) -> None:
-        arrived = Seen([(0, receipt.head.parcels), *(one for one in receipt.early if one[0] <= one[1])])
+        arrived = Seen(
+            [(0, receipt.head.parcels), *((low, high) for low, high in receipt.early if low <= high)]
+        )
         for first, last in arrived.ranges:
             self._passed.add(first, last)
         self.lane.sent.add(0, receipt.head.parcels)
         flights = {
-            number: one for number, one in self._flights.items() if not arrived.leading(number, number)
+            number: flight for number, flight in self._flights.items() if not arrived.leading(number, number)
         }
-        overdue = (number for number, one in flights.items() if one.serial + 2 <= receipt.serial)
+        overdue = (number for number, flight in flights.items() if flight.serial + 2 <= receipt.serial)
         self._flights = flights
         self._lost = sorted(overdue, reverse=True)
 
@@ -135,8 +135,7 @@ class Sender:
         """Begin another chain with the parcels that are here: one of the journals was rolled back or damaged."""
         lane = self.lane
         lane.id = self._new_id()
-        lane.theirs = Mark()
-        lane.statement = b""
+        lane.statement = Statement(at_ms=lane.statement.at_ms)
         self._offered_ms = None
         self._journal.rechain(lane)
         self._journal.totals.resets += 1

@@ -11,7 +11,7 @@ from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.store.entry_reader import Lag
 from meshfold.mesh.store.follower import StoredBatch
-from meshfold.mesh.store.outgoing import TAP_EVENTS_MAX
+from meshfold.mesh.store.sealing_queue import TAP_EVENTS_MAX
 
 __all__ = ("Account", "Accounts")
 

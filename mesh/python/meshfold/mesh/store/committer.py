@@ -131,24 +131,24 @@ class Committer:
             self.may_read.clear()
         self.wake()
 
-    async def remove_input(self, one: Input) -> None:
+    async def remove_input(self, reader: Input) -> None:
         """Commit the last position of an input that has stopped."""
         self.delivered(1)
         await self.commit()
-        self.inputs.remove(one)
-        self._torn |= one.busy
+        self.inputs.remove(reader)
+        self._torn |= reader.busy
         # Until a cut has it.
-        self._last_notes |= one.notes()
+        self._last_notes |= reader.notes()
 
     def unsaved_note(self, key: str) -> bytes | None:
         """Return the last position of an input that has stopped, if it still waits for a cut. None after a torn cut."""
         return None if self._torn else self._last_notes.get(key)
 
-    def remove_output(self, one: Output, *, complete: bool) -> None:
+    def remove_output(self, output: Output, *, complete: bool) -> None:
         """Remove an output. `complete` says whether all its events are on the disk."""
-        if one in self.outputs:
-            self.outputs.remove(one)
-        self._torn |= one.in_cut and self._restored and not complete
+        if output in self.outputs:
+            self.outputs.remove(output)
+        self._torn |= output.in_cut and self._restored and not complete
 
     async def restore(self) -> None:
         """Give the operators the state of the last cut, once.
@@ -275,34 +275,40 @@ class Committer:
         return cut
 
     async def _commit(self) -> bool:
+        """Write the outputs that need no cut, and a cut if one is ready. Return False if something has to wait."""
         cut = self._next_cut()
         others = [output for output in self.outputs if not output.in_cut]
         waiting = [output for output in others if not output.stage(output.pending)]
-        taken = {output: list(output.staged) for output in others if output.staged}
-        notes: dict[str, bytes] = {}
+        rows = {output: list(output.staged) for output in others if output.staged}
         if cut is None:
             self.may_read.clear()
-        else:
-            taken |= cut.rows
-            notes = cut.notes
-        if taken or notes:
-            written = self.store.write([row for rows in taken.values() for row in rows], notes)
-            # A backlog is sealed while the disk works.
-            for output, rows in taken.items():
-                if not output.in_cut and (backlog := output.pending):
-                    output.stage(backlog, len(rows))
-            await written
+            await self._write(rows, {})
+            return False
+        await self._write(rows | cut.rows, cut.notes)
+        self._cut_written(cut)
+        return not waiting
+
+    async def _write(self, taken: dict[Output, list[Row]], notes: dict[str, bytes]) -> None:
+        """Write staged rows and notes in one transaction."""
+        if not taken and not notes:
+            return
+        written = self.store.write([row for rows in taken.values() for row in rows], notes)
+        # A backlog is sealed while the disk works.
+        for output, rows in taken.items():
+            if not output.in_cut and output.pending:
+                output.stage(output.pending, len(rows))
+        await written
         for output, rows in taken.items():
             del output.staged[: len(rows)]
             output.outbox.written = rows[-1].number
-        if cut is None:
-            return False
-        self._last_notes = {key: value for key, value in self._last_notes.items() if notes.get(key) != value}
+
+    def _cut_written(self, cut: _Cut) -> None:
+        """Tell the inputs that their positions are on the disk, and let them read on."""
+        self._last_notes = {key: note for key, note in self._last_notes.items() if cut.notes.get(key) != note}
         for reader in cut.inputs:
-            reader.committed(notes)
+            reader.committed(cut.notes)
         self._uncommitted -= cut.events
         self.may_read.set()
-        return not waiting
 
     async def _commit_waiting_cut(self) -> None:
         """Give the observers of a waiting cut `CLOSE_S` to return, and write it if they do."""

@@ -9,6 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Self
 
 from meshfold.core import Route
@@ -331,20 +332,22 @@ class Follower:
         ids = (sender, header.incarnation) if origin is None else (origin.producer, origin.incarnation)
         first = header.first_seq
         last = header.first_seq + header.n_events - 1
-        fields = (
-            entry.seq,
-            route,
-            sender,
-            *ids,
-            first,
-            header.n_events,
-            header.schema_id,
-            meta,
-            opened.payload,
-            token,
+        make_batch = partial(
+            StoredBatch,
+            seq=entry.seq,
+            route=route,
+            sender=sender,
+            producer=ids[0],
+            incarnation=ids[1],
+            first_seq=first,
+            count=header.n_events,
+            schema_id=header.schema_id,
+            meta=meta,
+            payload=opened.payload,
+            token=token,
         )
         if header.schema_id == SNAPSHOT_SCHEMA:
-            return StoredBatch(*fields)
+            return make_batch()
         if origin is not None:
             times = self.position.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
@@ -359,7 +362,9 @@ class Follower:
         seen.add(1 if self.position.since_ns and not highest else first, last)
         seen.entry_seq = entry.seq
         missed = max(0, first - highest - 1) if highest else 0
-        return StoredBatch(*fields, known, missed, previous_seq, last < highest, header.hlc)
+        return make_batch(
+            seen=known, missed=missed, previous_seq=previous_seq, late=last < highest, hlc=header.hlc
+        )
 
     def __aiter__(self) -> Self:
         return self

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, Literal
 
 from msgspec import structs
@@ -19,13 +19,13 @@ from meshfold.core.errors import (
     WiringError,
 )
 from meshfold.core.model.registry import Action
+from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
 from meshfold.mesh.protocol.paging import ROUTES_MAX
 from meshfold.mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,
@@ -77,10 +77,7 @@ GENERATION_MS: Final = 2_000
 
 
 class DurableLog:
-    """The durable routes of a mesh, as one node uses them. Call it in the node's event loop.
-
-    :param may_seal: whether a frame of a route may be sealed at a time, in ms
-    """
+    """The durable routes of a mesh, as one node uses them. Call it in the node's event loop."""
 
     def __init__(
         self,
@@ -92,7 +89,7 @@ class DurableLog:
         requester: Requester,
         voters: VoterClient,
         policy_sync: PolicySync,
-        may_seal: Callable[[Route[Any], int], bool],
+        rule: SealingRule,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -102,7 +99,7 @@ class DurableLog:
         self._requester = requester
         self._voters = voters
         self._policy_sync = policy_sync
-        self._may_seal = may_seal
+        self._rule = rule
         self.jetstream = JetStream(me, connection)
         self.proofs = Proofs(me.clock, trust.directory, trust.book, voters)
         #: the last query `durable_declare` of each route, and its answer
@@ -124,8 +121,7 @@ class DurableLog:
         :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
         """
         await self._connection.wait_for_login()
-        if route.shreddable and not self._sealing.keyring.epochs.outside(route.addr.tokens):
-            await self._voters.ask(KEY_DECLARE, DeclareShreddable(route.address))
+        await self._rule.declare_keys(route)
         query = Declare(
             route.address,
             contract,
@@ -151,7 +147,7 @@ class DurableLog:
     def stamp(self, route: Route[Any]) -> int | None:
         """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
         stamp = self._me.clock.stamp()
-        return stamp if self._may_seal(route, stamp >> 16) else None
+        return stamp if self._rule.may_seal(route, stamp >> 16) else None
 
     async def wait_for_stamp(self, route: Route[Any]) -> int:
         """Return a timestamp for `seal` as soon as there is one.

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import threading
-from dataclasses import dataclass
 from typing import Any, Final
 
-from meshfold.core import EdgeCounters, Route
+from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import Fenced, MeshfoldError, QueueFull, TooLarge, TransportTimeout, WiringError
+from meshfold.core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.base.reply import Reply
 from meshfold.mesh.live.base import Bridge, Level
@@ -22,44 +20,28 @@ from meshfold.mesh.store.committer import Committer
 from meshfold.mesh.store.entry import Envelope
 from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.options import ShareOptions
+from meshfold.mesh.store.sealing_queue import SealingQueue
 from meshfold.mesh.store.snapshots import Snapshots
+from meshfold.mesh.store.waiters import Waiter, Waiters
 from meshfold.mesh.store.writer import CONFIRM_S, IDLE_S, RouteWriter
 from meshfold.security import Keyring
 
 __all__ = ("DurableShare",)
 
-FRAME_EVENTS_MAX: Final = 4096
-FRAME_BYTES_MAX: Final = 600 * 1024
-#: Events that wait in memory for the disk. Beyond that `publish` raises or waits.
-TAP_EVENTS_MAX: Final = 262_144
-#: Batches that are sealed for one transaction, unless it is a cut.
+#: Batches that are sealed for reached transaction, unless it is a cut.
 STAGED_MAX: Final = 8
 #: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
 CLOSE_S: Final = 3.0
-#: Bytes by which one cut may exceed the size of the outbox.
+#: Bytes by which reached cut may exceed the size of the outbox.
 CUT_BYTES_MAX: Final = 256 * 1024 * 1024
 
 _log = logging.getLogger("meshfold.mesh")
 
 
-@dataclass(slots=True)
-class _Waiter:
-    """A call of `reached`."""
-
-    level: Level
-    #: the last event, and its row as soon as it is sealed
-    seq: int
-    row: int | None
-    done: asyncio.Future[None]
-    timeout_s: float | None
-    #: by the clock of the event loop
-    deadline: float
-
-
 class DurableShare(Bridge):
     """Stores the events of a route: tap, outbox, broker.
 
-    :param live: the bridge for readers that do not read from the store; it is closed with this one
+    :param live: the bridge for readers that do not read from the store; it is closed with this reached
     """
 
     def __init__(
@@ -93,26 +75,15 @@ class DurableShare(Bridge):
         self._sender = self.writer.sender
         self._envelope = Envelope(options.token.number if options.token else 0)
         self._loop_thread: int | None = None
-        self._published = me.graph.flow.published
-        self._before_seq = self._published(route)
-        self._tap = me.graph.links.tap(
-            route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
-        )
-        #: the last event that was sealed, and the last ones that readers have acknowledged
-        self._sealed_seq = 0
+        #: the last events that readers have acknowledged
         self._acknowledged = {"stored": 0, "replicated": 0}
         self._snapshots: Snapshots | None = None
-        self._too_large = 0
-        #: lost events that `reached` has reported
-        self._reported = 0
-        self._waiters: list[_Waiter] = []
-        #: fires no later than the first deadline of the waiters
-        self._timer: asyncio.TimerHandle | None = None
-        self.outbox.on_change = self._answer_waiters
-        self._final: EdgeCounters | None = None
+        self._waiters = Waiters(self._scope, self._has_reached, self._late)
+        self.outbox.on_change = self._waiters.answer
+        self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
         self._scope.defer(live.close)
         self._scope.defer(self.writer.save)
-        self._scope.defer(self._close_tap)
+        self._scope.defer(self._close_queue)
         self._scope.defer(self._storing.close)
         self._scope.defer(self._flush)
         self._storing.spawn_threadsafe("starting", self._begin)
@@ -182,7 +153,7 @@ class DurableShare(Bridge):
     @property
     def pending(self) -> int:
         """The number of events that wait to be sealed."""
-        return self._tap.pending
+        return self._queue.tap.pending
 
     def stage(self, events: int, writing: int = 0) -> bool:
         """Seal so many waiting events into `staged`. Return False if that is not possible now."""
@@ -203,16 +174,11 @@ class DurableShare(Bridge):
         ):
             if (stamp := self._log.stamp(self.route)) is None:
                 return False
-            if (batch := self._tap.drain(min(left, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)) is None:
+            taken = self._queue.seal(left, stamp)
+            if not taken:
                 break
-            left = left - batch.count
-            self._sealed_seq = batch.last_seq
-            try:
-                frames = self._log.seal(self.route, batch, stamp, self._envelope)
-                self.staged.append(self.outbox.add(frames, batch.count, stamp >> 16))
-            except TooLarge:
-                self._too_large += batch.count
-        if writing or self._tap.pending:
+            left -= taken
+        if writing or self._queue.tap.pending:
             self._committer.wake()
         return True
 
@@ -220,13 +186,12 @@ class DurableShare(Bridge):
         """Note that a reader or a link has the events up to a number, or so many parts of a snapshot."""
         if snapshot:
             seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
-        for one in {level, "stored"}:
-            self._acknowledged[one] = max(self._acknowledged[one], min(seq, self._sealed_seq))
+        for reached in {level, "stored"}:
+            self._acknowledged[reached] = max(self._acknowledged[reached], min(seq, self._queue.sealed_seq))
         self.outbox.notify()
 
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
-        seq = self._published(self.route)
-        seq = seq if seq > self._before_seq else 0
+        seq = self._queue.last_seq()
         if threading.get_ident() == self._loop_thread and self.options.token is None:
             # A task would add a tenth to the time of a single event.
             return Reply(self._when(level, seq, timeout_s), self._loop)
@@ -246,38 +211,18 @@ class DurableShare(Bridge):
 
     def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         outbox = self.outbox
-        if not self.in_cut and self._tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
+        if not self.in_cut and self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
             self.stage(1)
-        deadline = math.inf if timeout_s is None else self._loop.time() + timeout_s
-        waiter = _Waiter(level, seq, None, self._loop.create_future(), timeout_s, deadline)
-        if not self._answer(waiter):
-            self._waiters.append(waiter)
-            self._time_out_at(deadline)
-        return waiter.done
+        return self._waiters.add(level, seq, timeout_s)
 
-    def _answer_waiters(self) -> None:
-        if self._waiters:
-            self._waiters = [one for one in self._waiters if not self._answer(one)]
-
-    def _answer(self, waiter: _Waiter) -> bool:
-        """Give a waiter its result or error. Return False if it has to wait on."""
-        if not waiter.done.done():
-            try:
-                if not self._has_reached(waiter):
-                    return False
-                waiter.done.set_result(None)
-            except MeshfoldError as error:
-                waiter.done.set_exception(error)
-        return True
-
-    def _has_reached(self, waiter: _Waiter) -> bool:
+    def _has_reached(self, waiter: Waiter) -> bool:
         """Raises as `reached`."""
         outbox = self.outbox
         sending = waiter.level != "queued"
         if waiter.row is None:
-            self._report_lost()
-            if self._sealed_seq >= waiter.seq and outbox.is_open:
+            self._queue.raise_for_lost()
+            if self._queue.sealed_seq >= waiter.seq and outbox.is_open:
                 waiter.row = outbox.last
         row = waiter.row
         arrived = row is not None and outbox.written >= row and (not sending or outbox.sent >= row)
@@ -286,21 +231,6 @@ class DurableShare(Bridge):
         if error := self._error(sending and not arrived):
             raise error.with_traceback(None)
         return False
-
-    def _time_out_at(self, deadline: float) -> None:
-        if deadline < (self._timer.when() if self._timer else math.inf):
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._scope.call_at(deadline, self._time_out)
-
-    def _time_out(self) -> None:
-        self._timer = None
-        now = self._loop.time()
-        for one in self._waiters:
-            if one.deadline <= now and not self._answer(one):
-                one.done.set_exception(self._late(one.level, one.timeout_s))
-        self._answer_waiters()
-        self._time_out_at(min((one.deadline for one in self._waiters), default=math.inf))
 
     def _late(self, level: Level, timeout_s: float | None) -> TransportTimeout:
         return TransportTimeout(
@@ -311,21 +241,13 @@ class DurableShare(Bridge):
         )
 
     def _obstacle(self, level: Level) -> object:
-        if self._tap.pending:
+        if self._queue.tap.pending:
             return "the outbox is full" if self.outbox.is_full else "they wait for keys or for the disk"
         if self.outbox.written < self.outbox.last and (level == "queued" or not self._sender.error):
             return "they wait for the disk"
         if self.outbox.sent < self.outbox.last:
             return self._sender.error or "the broker has not acknowledged them"
         return "no link to another site has them" if level == "replicated" else "no named reader has them"
-
-    def _report_lost(self) -> None:
-        if lost := self._too_large + sum(self._counted().dropped.values()) - self._reported:
-            self._reported += lost
-            what = f"{lost} events of {self.route.text} were dropped before they were stored"
-            raise QueueFull(
-                what, fix="`counters` has the reasons", route=self.route.text, capacity=TAP_EVENTS_MAX
-            )
 
     def _error(self, sending: bool) -> MeshfoldError | None:
         if self._state == "closed":
@@ -335,21 +257,18 @@ class DurableShare(Bridge):
             return WiringError(what, fix="close it, and share the route again", item=self.route.text)
         return self._committer.error or (self.writer.refusal if sending else None)
 
-    def _counted(self) -> EdgeCounters:
-        return self._final or self._tap.counters()
-
     @property
     def counters(self) -> dict[str, Any]:
         """Events: `offered`, `delivered` (to the outbox), `dropped` by reason, `pending`, `too_large`, `refilled`. Batches: `unsent`
         and `unconfirmed`. Also `entries`, `outbox_bytes` and `outbox_limit_bytes`.
         """
-        counters = self._counted()
+        counters = self._queue.counters()
         return {
             "offered": counters.offered,
             "delivered": counters.delivered,
             "dropped": dict(counters.dropped),
             "pending": counters.pending,
-            "too_large": self._too_large,
+            "too_large": self._queue.too_large,
             **self.writer.counters,
         }
 
@@ -358,15 +277,10 @@ class DurableShare(Bridge):
             with contextlib.suppress(MeshfoldError):
                 await self._reached(level, CLOSE_S)
 
-    def _close_tap(self) -> None:
-        last = self._tap.counters()
+    def _close_queue(self) -> None:
         self._become_closed()
-        lost = last.pending + sum(row.events for row in self.staged)
+        lost = self._queue.close()
         self._committer.remove_output(self, complete=not lost)
-        self._tap.close()
-        dropped = {**last.dropped, "closed": lost} if lost else last.dropped
-        self._final = EdgeCounters(last.offered, last.delivered + last.pending - lost, dropped)
         if lost:
             _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
-        if self._timer is not None:
-            self._timer.cancel()
+        self._waiters.close()

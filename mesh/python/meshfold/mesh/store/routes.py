@@ -7,14 +7,16 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from meshfold.consensus import Fence
 from meshfold.core import Address, Event, Route
 from meshfold.core.concurrency.scope import Scope
 from meshfold.core.concurrency.tasks import all_of
 from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.model.registry import Action
-from meshfold.mesh.live import Bridge, OutgoingBridge
+from meshfold.mesh.live import Bridge
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.factory import BridgeFactory
 from meshfold.mesh.member.enrolment.link_grants import carries
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
@@ -55,6 +57,7 @@ class DurableRoutes:
         scope: Scope,
         handlers: Handlers,
         bridges: Bridges,
+        live: BridgeFactory,
         log: DurableLog,
         payloads: StoredPayloads,
     ) -> None:
@@ -63,6 +66,7 @@ class DurableRoutes:
         self._keyring = keyring
         self._records = records
         self._bridges = bridges
+        self._live = live
         self.log = log
         self.payloads = payloads
         self.committer = Committer(
@@ -82,12 +86,11 @@ class DurableRoutes:
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy | None,
-        live: Callable[[FlowPolicy], OutgoingBridge],
+        *,
+        express: bool,
+        fence: Fence | None,
     ) -> Bridge:
-        """Share a route, or return its open bridge. See `Node.share`.
-
-        :param live: checks the grant, and shares the route with live readers
-        """
+        """Share a route, or return its open bridge. See `Node.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":
             if known.options != options:
@@ -102,8 +105,8 @@ class DurableRoutes:
         policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
         # Readers of an earlier bridge do not ask again.
         is_first = route.address not in self._bridges.outgoing
-        beside = live(LIVE_FLOW)
-        beside.on_demand = is_first
+        # This also checks the grant.
+        beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first)
         bridge = DurableShare(
             self._me,
             self._keyring,

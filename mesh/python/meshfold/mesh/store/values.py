@@ -191,9 +191,19 @@ class Values:
 
 
 def _value(batch: StoredBatch, row: _Row, payload: bytes | None) -> StoredBatch:
-    ids = batch.sender, row.producer, row.incarnation
     return StoredBatch(
-        batch.seq, batch.route, *ids, row.seq, 1, row.schema_id, row.meta, payload, batch.token, hlc=row.hlc
+        seq=batch.seq,
+        route=batch.route,
+        sender=batch.sender,
+        producer=row.producer,
+        incarnation=row.incarnation,
+        first_seq=row.seq,
+        count=1,
+        schema_id=row.schema_id,
+        meta=row.meta,
+        payload=payload,
+        token=batch.token,
+        hlc=row.hlc,
     )
 
 

@@ -74,7 +74,7 @@ class RouteWriter:
         )
 
     def stage(self, events: int, writing: int = 0) -> bool:
-        """Return True: nothing waits to be sealed."""
+        """Do nothing, and return True. The batches of this output are sealed before they are added."""
         return True
 
     def add(self, frames: list[bytes], events: int = 0) -> None:

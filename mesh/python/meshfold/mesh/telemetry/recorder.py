@@ -10,35 +10,26 @@ import logging
 import os
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from itertools import islice
 from typing import Final
 
 from meshfold.core import Graph, SpanRecord, Tracing
 from meshfold.mesh.telemetry.broker_hops import BrokerHops
 from meshfold.mesh.telemetry.otlp import Exporter, SpanFactory, otlp_exporter
 from meshfold.mesh.telemetry.settings import TelemetrySettings
+from meshfold.mesh.telemetry.span_buffer import SpanBuffer
 from meshfold.mesh.telemetry.spans import SpanAttributes
 
 __all__ = ("Recorder",)
 
 log = logging.getLogger("meshfold.telemetry")
 
-#: Records kept for the `trace` query.
-KEPT_RECORDS: Final = 8192
-#: Maximum number of records waiting for an export. Beyond it they stay in the ring buffer, which drops the oldest.
-WAITING_MAX: Final = 8192
-TAKE_RECORDS: Final = 1024
-EXEMPLAR_RECORDS: Final = 512
 #: Maximum number of refusals recorded as spans in a second. More are only counted.
 DENIALS_PER_S: Final = 20
 #: How long `close` waits for the last export, and then for its cancellation.
 FLUSH_S: Final = 3.0
 GIVE_UP_S: Final = 2.0
-#: Maximum number of records of refusals and broker hops waiting for the thread.
-ADDED_MAX: Final = 1024
 
 
 class Recorder:
@@ -63,21 +54,17 @@ class Recorder:
         self._make_exporter = exporter
         self._now_ns = now_ns
         self._tracing = Tracing(graph)
-        self.hops = BrokerHops(self._tracing, self._add)
-        #: of further graphs, and the (recorded, dropped) of those that have ended
-        self._others: list[Tracing] = []
-        self._ended = (0, 0)
-        self._kept: deque[SpanRecord] = deque(maxlen=KEPT_RECORDS)
-        self._waiting: deque[SpanRecord] = deque()
-        self._added: deque[SpanRecord] = deque()
+        self._buffer = SpanBuffer(self._tracing)
+        self.hops = BrokerHops(self._tracing, self._buffer.add)
         self._denial_second = (0, 0)
-        self._lock = threading.Lock()
+        self._denials_dropped = 0
         self._wake = threading.Event()
         self._closing = False
         self._thread: threading.Thread | None = None
         self._exporter: Exporter | None = None
         self._factory: SpanFactory | None = None
-        self._exported = self._failed = self._added_count = self._added_dropped = 0
+        self._exported = 0
+        self._failed = 0
 
     def start(self) -> None:
         """Start recording if tracing is on. Idempotent.
@@ -110,19 +97,8 @@ class Recorder:
         tracing = Tracing(graph)
         settings = self.settings
         tracing.start(0.0, 0, settings.spans_per_s)
-        with self._lock:
-            self._others.append(tracing)
-        try:
+        with self._buffer.including(tracing):
             yield
-        finally:
-            self._take()
-            with self._lock:
-                self._others.remove(tracing)
-                recorded, dropped = tracing.counts()
-                self._ended = (
-                    self._ended[0] + recorded,
-                    self._ended[1] + dropped + len(tracing.take(recorded)),
-                )
 
     def _run(self) -> None:
         while True:
@@ -134,25 +110,10 @@ class Recorder:
 
     def _drain(self) -> None:
         """Take and export records until none is left."""
-        while self._take():
-            with self._lock:
-                records = [
-                    self._waiting.popleft() for _ in range(min(len(self._waiting), self.settings.batch_spans))
-                ]
+        while self._buffer.fill():
+            records = self._buffer.take(self.settings.batch_spans)
             if self._exporter is not None and self._factory is not None:
                 self._export(self._exporter, self._factory, records)
-
-    def _take(self) -> bool:
-        """Take records from the ring buffer while there is room. Return whether any wait for the export."""
-        with self._lock:
-            room = WAITING_MAX - len(self._waiting)
-            records = self._tracing.take(min(room, TAKE_RECORDS)) if room > 0 else []
-            for tracing in self._others:
-                records += tracing.take(max(0, min(room - len(records), TAKE_RECORDS)))
-            records += (self._added.popleft() for _ in range(min(len(self._added), room)))
-            self._kept.extend(records)
-            self._waiting.extend(records)
-            return bool(self._waiting)
 
     def _export(self, exporter: Exporter, factory: SpanFactory, records: list[SpanRecord]) -> None:
         try:
@@ -184,7 +145,7 @@ class Recorder:
             count = 0
         self._denial_second = second, count + 1
         if count >= DENIALS_PER_S:
-            self._added_dropped += 1
+            self._denials_dropped += 1
             return
         record = SpanRecord(
             kind=kind,
@@ -204,39 +165,24 @@ class Recorder:
             end=now,
             error=error,
         )
-        self._add(record)
-
-    def _add(self, record: SpanRecord) -> None:
-        """Add a record that the engine did not make."""
-        with self._lock:
-            if len(self._added) >= ADDED_MAX:
-                self._added.popleft()
-                self._added_dropped += 1
-            self._added.append(record)
-            self._added_count += 1
+        self._buffer.add(record)
 
     def kept(self) -> list[SpanRecord]:
-        """Return the kept records, oldest first, including those still in the ring buffer."""
-        self._take()
-        with self._lock:
-            return list(self._kept)
+        """See `SpanBuffer.kept`."""
+        return self._buffer.kept()
 
     def recent_traces(self) -> dict[str, str]:
-        """Return the id of the newest trace of each route among the last `EXEMPLAR_RECORDS` records."""
-        with self._lock:
-            recent = list(islice(reversed(self._kept), EXEMPLAR_RECORDS))
-        return {one.route: one.trace.hex() for one in reversed(recent) if one.event}
+        """See `SpanBuffer.recent_traces`."""
+        return self._buffer.recent_traces()
 
     def counters(self) -> dict[str, int]:
         """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and `dropped` (buffer full, or a bad report)."""
-        with self._lock:
-            counts = [self._ended, *(one.counts() for one in (self._tracing, *self._others))]
-        recorded, dropped = (sum(column) for column in zip(*counts, strict=True))
+        recorded, dropped = self._buffer.counts()
         return {
-            "recorded": recorded + self._added_count,
+            "recorded": recorded,
             "exported": self._exported,
             "failed": self._failed,
-            "dropped": dropped + self._added_dropped + self.hops.ignored,
+            "dropped": dropped + self._denials_dropped + self.hops.ignored,
         }
 
     def close(self) -> None:

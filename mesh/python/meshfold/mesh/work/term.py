@@ -4,26 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final
+from typing import Final
 
-from meshfold._native import batch_events
 from meshfold.consensus import Lease
-from meshfold.core import Event
+from meshfold.core import Graph
 from meshfold.core.concurrency.tasks import first_of
-from meshfold.core.errors import DecodeError, NotLeader, StoreDamaged, StoreUnavailable
-from meshfold.core.model.registry import Taint
+from meshfold.core.errors import NotLeader, StoreDamaged, StoreUnavailable
 from meshfold.mesh.member.refusals import Refusals
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.voter_client import TRANSIENT
-from meshfold.mesh.store import DurableLog, Follower, StoredBatch
-from meshfold.mesh.store.accounts import Accounts
-from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA, Envelope
+from meshfold.mesh.store import DurableLog, Follower
+from meshfold.mesh.store.entry import Envelope
 from meshfold.mesh.work.journal import Journal
 from meshfold.mesh.work.outputs import Outputs
 from meshfold.mesh.work.records import Output
-from meshfold.mesh.work.task import FRAME_BYTES, TaskSpec, incomplete_input
+from meshfold.mesh.work.task import FRAME_BYTES, Task, TaskSpec
 from meshfold.mesh.work.task_graph import TaskGraph
+from meshfold.mesh.work.task_inputs import TaskInputs
+from meshfold.mesh.work.trimmer import Trimmer
 from meshfold.security import Keyring
 
 __all__ = ("Term",)
@@ -36,8 +35,6 @@ READ_BYTES: Final = 256 * 1024
 TURN_S: Final = 0.005
 #: Seconds between two checks of the store and the keys.
 CHECK_S: Final = 5.0
-#: An inbox is trimmed after so many bytes.
-TRIM_BYTES: Final = 1024 * 1024
 
 
 class Term:
@@ -61,29 +58,36 @@ class Term:
     ) -> None:
         self._me = me
         self._keyring = keyring
-        self._refusals = refusals
         self._loop = asyncio.get_running_loop()
         self._log = log
         self.spec = spec
         self._journal = journal
         self._graph = graph
-        self._inputs = inputs
+        self._inputs = TaskInputs(spec, inputs, me.clock, refusals.reject)
         self._outputs = outputs
-        self._accounts = {route: Accounts(route.text, me.clock.mono_ns()) for route in spec.inputs}
-        self.graph = graph.graph
+        self._trimmer = Trimmer(log, spec, journal, graph.head.generation)
         self.lease = lease
-        self.task = graph.task
         #: as of the last commit
         self.counters = dict(graph.counters)
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
-        self._committed = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._ended = False
         #: when the next commit is due, by the clock of the event loop; None if nothing has changed
         self._commit_at: float | None = 0.0
-        self._read_bytes = self._read_seq = self._committed_seq = self._trimmed_seq = self._unreadable = 0
-        self._untrimmed_bytes = TRIM_BYTES
+        #: the bytes that were read since the last commit, and the last entry
+        self._read_bytes = 0
+        self._read_seq = 0
+
+    @property
+    def graph(self) -> Graph:
+        """The graph of the task."""
+        return self._graph.graph
+
+    @property
+    def task(self) -> Task:
+        """The task, with its state."""
+        return self._graph.task
 
     async def run(self, again: list[Output]) -> None:
         """Run until the broker has lost data, so that the journal has to be claimed again.
@@ -93,12 +97,12 @@ class Term:
         """
         try:
             await self._publish([*again, *self._journal.state.outputs])
-            await first_of(self._commit_all(), self._read_all(), self._trim_all(), self._watch_store())
+            await first_of(self._commit_all(), self._read_all(), self._trimmer.run(), self._watch_store())
         finally:
             self._ended = True
-            for one in self._waiting:
-                if not one.done():
-                    one.set_exception(self._over())
+            for waiter in self._waiting:
+                if not waiter.done():
+                    waiter.set_exception(self._over())
 
     def step(self) -> None:
         """Bring the time of the task to the present, before it is changed from outside.
@@ -125,18 +129,11 @@ class Term:
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
         """See `Accounts.ended`."""
-        for one in self._accounts.values():
-            one.ended(tag, incarnation, clean=clean)
+        self._inputs.producer_ended(tag, incarnation, clean=clean)
 
     def flow(self) -> list[FlowRow]:
         """The accounting of the inputs in this term."""
-        now_ns = self._me.clock.mono_ns()
-        lag = self._inputs.lag()
-        return [
-            row
-            for accounts in self._accounts.values()
-            for row in accounts.rows(self._me.name, now_ns, lag, self.spec.name.text)
-        ]
+        return self._inputs.flow(self._me.name)
 
     def _over(self) -> NotLeader:
         election = self.spec.name.election
@@ -154,49 +151,15 @@ class Term:
             while self._read_bytes >= READ_BYTES or not self.task.has_room():
                 self._room.clear()
                 await self._room.wait()
-            batch = await self._inputs.next()
+            batch = await self._inputs.follower.next()
             self._graph.advance()
-            self.task.take(batch.route, self._events(batch))
+            self.task.take(batch.route, self._inputs.events(batch, self._graph.counters))
             self._read_seq = batch.seq
             self._read_bytes += len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
             self._commit_in(0.0 if self._read_bytes >= READ_BYTES else QUIET_COMMIT_S)
-            if loop.time() >= turn_ends and self._inputs.entries.has_more:
+            if loop.time() >= turn_ends and self._inputs.follower.entries.has_more:
                 await asyncio.sleep(0)
                 turn_ends = loop.time() + TURN_S
-
-    def _events(self, batch: StoredBatch) -> list[Event[Any]]:
-        route = batch.route
-        counters = self._graph.counters
-        if batch.schema_id == SNAPSHOT_SCHEMA:
-            raise incomplete_input(route)
-        account = self._accounts[route].of(batch)
-        new = batch.count - batch.seen
-        if batch.missed:
-            stored = self._inputs.entries.following.routes.get(route.address)
-            expired = stored is not None and stored.expired_seq > batch.previous_seq
-            account.drop("expired" if expired else "link_loss", batch.missed)
-        if missed := batch.missed + self._inputs.unreadable - self._unreadable:
-            counters["missed"] += missed
-            account.drop("epoch_unknown", missed - batch.missed)
-            self._unreadable = self._inputs.unreadable
-        taints = [Taint.TRUST_PLAINTEXT] if route.secrecy == "none" else []
-        if batch.late:
-            taints.append(Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
-            counters["recovered"] += new
-            account.drop("link_loss", -new)
-        try:
-            payload = batch.upcast(self._refusals.reject)
-            events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, taints)
-        except DecodeError:
-            self._refusals.reject("batch", route.text)
-            counters["refused"] += batch.count
-            account.drop("link_loss", new)
-            return []
-        del events[: batch.seen]
-        account.offered += new
-        account.delivered += len(events)
-        self._accounts[route].rate.note(self._me.clock.mono_ns(), len(events), None)
-        return events
 
     async def _commit_all(self) -> None:
         loop = self._loop
@@ -211,7 +174,7 @@ class Term:
             if self._graph.has_outputs or (commit_s is not None and commit_s <= 0):
                 await self._commit()
                 continue
-            waits = [max(0.001, one) for one in (timer_s, commit_s) if one is not None]
+            waits = [max(0.001, wait_s) for wait_s in (timer_s, commit_s) if wait_s is not None]
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(waits, default=None)):
                     await self._wake.wait()
@@ -219,12 +182,12 @@ class Term:
     async def _commit(self) -> None:
         began = self._loop.time()
         # Nothing is awaited here, so position, state and outputs are of the same moment.
-        parts, outputs = self._graph.capture(self._inputs.position.encode(), self.lease.token)
+        parts, outputs = self._graph.capture(self._inputs.follower.position.encode(), self.lease.token)
         counters = dict(self._graph.counters)
         waiting = len(self._waiting)
         read_seq = self._read_seq
         catching_up = self._read_bytes >= READ_BYTES
-        self._untrimmed_bytes += self._read_bytes
+        read_bytes = self._read_bytes
         self._commit_at = None
         self._read_bytes = 0
         self.check_room()
@@ -232,53 +195,36 @@ class Term:
         await self._journal.commit(parts, outputs)
         self.counters = counters
         self.task.committed(outputs)
-        for one in self._waiting[:waiting]:
-            if not one.done():
-                one.set_result(None)
+        for waiter in self._waiting[:waiting]:
+            if not waiter.done():
+                waiter.set_result(None)
         del self._waiting[:waiting]
         await self._publish(outputs)
         if outputs:
             # Record that they are stored, so that no successor sends them again after they have expired.
             self._commit_in(QUIET_COMMIT_S)
-        self._committed_seq = read_seq
-        self._committed.set()
+        self._trimmer.committed(read_seq, read_bytes)
         await asyncio.sleep(0 if catching_up else began + self.spec.commit_s - self._loop.time())
 
     async def _publish(self, outputs: list[Output]) -> None:
         routes = {route.address: route for route in self.spec.outputs}
-        for one in outputs:
-            if one.address not in routes:
-                self._graph.counters["refused"] += one.count
+        for output in outputs:
+            if output.address not in routes:
+                self._graph.counters["refused"] += output.count
                 continue
             origin = self._graph.origin
             token = self.lease.token.number
             self.lease.check()
-            if (writer := self._outputs.writers.get(one.address)) is not None:
-                await writer.append(one, Envelope(token, origin))
+            if (writer := self._outputs.writers.get(output.address)) is not None:
+                await writer.append(output, Envelope(token, origin))
                 continue
             try:
-                await self._log.append(routes[one.address], one, origin=origin, token=token)
+                await self._log.append(routes[output.address], output, origin=origin, token=token)
             except StoreDamaged:
                 # The broker has a new stream. The inbox gets all that it has lost, in order.
-                lost = [earlier for earlier in self.task.store_lost() if earlier.address == one.address]
-                for again in (*lost, one):
-                    await self._log.append(routes[one.address], again, origin=origin, token=token)
-
-    async def _trim_all(self) -> None:
-        """Remove what no successor needs. If the voters or the broker do not answer, try again after the next commit."""
-        name = self.spec.name
-        generation = self._graph.head.generation
-        while True:
-            await self._committed.wait()
-            self._committed.clear()
-            with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-                if self._trimmed_seq != (seq := self._journal.snapshot_seq):
-                    await self._log.trim(name.journal, seq, generation, self._journal.snapshot_number)
-                    self._trimmed_seq = seq
-                if self._committed_seq and self._untrimmed_bytes >= TRIM_BYTES:
-                    self._untrimmed_bytes = 0
-                    if name.inbox in self.spec.inputs:
-                        await self._log.trim(name.inbox, self._committed_seq, generation)
+                lost = [earlier for earlier in self.task.store_lost() if earlier.address == output.address]
+                for again in (*lost, output):
+                    await self._log.append(routes[output.address], again, origin=origin, token=token)
 
     async def _watch_store(self) -> None:
         """Write a snapshot when keys are rotated, so that no successor needs old ones. Return if the broker has lost data."""

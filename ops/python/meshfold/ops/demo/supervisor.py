@@ -1,31 +1,22 @@
-"""`Supervisor`: runs the mesh of `meshfold up`, and restarts each process once.
+"""`Supervisor`: runs the mesh of `meshfold up`. It watches the mesh, and makes the summary.
 
-Start: server, wire tap, context, the voters (the hub is one), further members, outsider. Stop: the edge first, so that the hub counts
-its last events; then the summary is made; then the rest.
+Stop: the edge first, so that the hub counts its last events; then the summary is made; then the rest.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
-import secrets
 import signal
-import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import msgspec
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import ConfigError, MeshfoldError
-from meshfold.mesh.base.folders import state_folder
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.node import Node
-from meshfold.mesh.node.apps.host_sampler import routes_of
-from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.call import Answers
 from meshfold.mesh.protocol.flow_totals import audit_of
 from meshfold.mesh.protocol.leaders import control_of, groups_of
@@ -39,14 +30,12 @@ from meshfold.mesh.telemetry import TelemetrySettings, require_exporter
 from meshfold.mesh.telemetry.health_pages import serve_health
 from meshfold.mesh.telemetry.health_server import HealthServer
 from meshfold.mesh.transport.broker import server_version
+from meshfold.ops.demo.demo_mesh import DemoMesh, Stopped
 from meshfold.ops.demo.node_main import PRESSURE
-from meshfold.ops.demo.node_process import NodeProcess
-from meshfold.ops.demo.stale_state import PREFIX, remove_stale
-from meshfold.ops.demo.summary import BrokerView, ControlLeader, NoCause, Process, Refused, Summary
-from meshfold.ops.demo.wire_tap import WireTap
+from meshfold.ops.demo.summary import BrokerView, ControlLeader, NoCause, Process, Summary
 from meshfold.ops.lookup.problems import problems_of
 
-__all__ = ("Stopped", "Supervisor", "voters_of")
+__all__ = ("Supervisor", "voters_of")
 
 WATCH_S = 0.1
 SHOW_S = 0.25
@@ -55,10 +44,6 @@ SETTLE_S = 0.5
 #: Seconds that the summary waits for the last span of its trace.
 TRACE_S = 2.0
 REPORT_S = 2.0
-
-
-class Stopped(Exception):
-    """Stopped before every node was ready."""
 
 
 def exporting_to(otlp: str) -> dict[str, str]:
@@ -115,34 +100,17 @@ class Supervisor:
     ) -> None:
         self._beside = beside
         self._health_listen = health_listen
-        self._environment = dict(os.environ)
+        environment = dict(os.environ)
         if otlp is not None:
-            self._environment |= exporting_to(otlp)
+            environment |= exporting_to(otlp)
         self._for_s = for_s
         self._say = say
         self._show = show
-        remove_stale()
-        self._temporary = tempfile.TemporaryDirectory(prefix=PREFIX) if folder is None else None
-        self._folder = (
-            state_folder(folder)
-            if folder is not None
-            else Path(self._temporary.name if self._temporary else ".")
-        )
-        self._names = ["hub", "edge", *(f"node-{n}" for n in range(3, nodes + 1)), "outsider"]
-        self._voters = voters_of(nodes, voters)
-        self._marks = {name: secrets.token_hex(16) for name in (*routes_of(), "pressure")}
-        self._tap = WireTap(
-            (mark for name, mark in self._marks.items() if name != "heartbeat"), self._marks["heartbeat"]
-        )
-        self._mesh = LocalMesh(self._folder, voters=self._voters)
-        self._children: dict[str, NodeProcess] = {}
+        self._stop = asyncio.Event()
+        self._demo = DemoMesh(nodes, voters_of(nodes, voters), folder, environment, say, self._stop)
         #: The node that asks the others, once they are ready.
         self._operator: Node | None = None
         self._health: HealthServer | None = None
-        self._refused: list[Refused] = []
-        self._stop = asyncio.Event()
-        self._died: set[str] = set()
-        self._failed = False
         self._ready_s = 0.0
 
     async def run(self) -> tuple[int, Summary | None]:
@@ -160,17 +128,16 @@ class Supervisor:
                     self._health_listen, self._reports, lambda: self._operator is not None
                 )
                 self._say(f"health on http://{self._health.address}/readyz?verbose")
-            await self._start()
+            await self._demo.start()
             self._ready_s = round(time.monotonic() - begin, 2)
             self._say(f"ready in {self._ready_s} s; Ctrl-C stops")
-            assert self._mesh.context is not None
-            async with Node.open("operator", context=self._mesh.context.path) as operator:
+            async with Node.open("operator", context=self._demo.context.path) as operator:
                 self._operator = operator
-                async with self._beside(self._mesh.context) if self._beside else contextlib.nullcontext():
+                async with self._beside(self._demo.context) if self._beside else contextlib.nullcontext():
                     await self._watch(operator)
                 summary = await self._finish(operator)
                 self._operator = None
-            return int(self._failed or not summary.holds), summary
+            return int(self._demo.failed or not summary.holds), summary
         except Stopped:
             return 0, None
         finally:
@@ -182,49 +149,18 @@ class Supervisor:
             return {}
         asked = AskReport(elections=False, members=True)
         reports = (await _ask_all(self._operator, asked, AskRows(sections), REPORT_S)).answers
-        return {name: reports.get(name) if self._children[name].alive else None for name in self._names[:-1]}
-
-    async def _start(self) -> None:
-        context = self._mesh.start()
-        server = self._mesh.server
-        assert server is not None
-        url = await self._tap.start(server.port)
-        self._mesh.announce(url)
-        marks = self._folder / "marks.json"
-        marks.touch(mode=0o600)
-        marks.write_text(json.dumps(self._marks))
-        self._children = {
-            name: NodeProcess(name, context.path, marks, self._folder, self._on_message, self._environment)
-            for name in self._names
+        return {
+            name: reports.get(name) if self._demo.children[name].alive else None
+            for name in self._demo.names[:-1]
         }
-        # Several voters only get ready together.
-        for name in self._voters:
-            await self._children[name].start()
-        for name in self._voters:
-            await self._or_stop(self._children[name].wait_ready())
-        for name in self._names:
-            if name not in self._voters:
-                await self._children[name].start()
-        for child in self._children.values():
-            await self._or_stop(child.wait_ready())
-
-    async def _or_stop(self, work: Awaitable[None]) -> None:
-        """Wait for the work. Raise `Stopped` if `up` is stopped before."""
-        await first_of(self._stop.wait(), work)
-        if self._stop.is_set():
-            raise Stopped
-
-    def _on_message(self, message: dict[str, Any]) -> None:
-        if message["event"] == "refused":
-            self._refused.append(msgspec.convert(message, Refused))
 
     async def _watch(self, operator: Node) -> None:
         end = None if self._for_s is None else time.monotonic() + self._for_s
         shown = 0.0
-        while not self._stop.is_set() and not self._failed:
+        while not self._stop.is_set() and not self._demo.failed:
             if end is not None and time.monotonic() >= end:
                 return
-            await self._mend()
+            await self._demo.mend()
             if self._show is not None and time.monotonic() - shown >= SHOW_S:
                 shown = time.monotonic()
                 with contextlib.suppress(MeshfoldError):
@@ -232,30 +168,11 @@ class Supervisor:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), WATCH_S)
 
-    async def _mend(self) -> None:
-        """Restart processes that have ended, once each."""
-        if self._mesh.server is not None and not self._mesh.server.alive and self._may_restart("the server"):
-            try:
-                self._tap.target_port = self._mesh.restart_server()
-            except MeshfoldError as error:
-                self._say(f"the server died a second time, while it was restarted: giving up ({error})")
-                self._failed = True
-        for child in self._children.values():
-            if not (child.alive or self._failed or self._stop.is_set()) and self._may_restart(child.name):
-                await child.start()
-
-    def _may_restart(self, name: str) -> bool:
-        """Report that a process died. Its second death ends the run."""
-        self._failed = name in self._died
-        self._died.add(name)
-        self._say(f"{name} died a second time: giving up" if self._failed else f"{name} died: restarting it")
-        return not self._failed
-
     async def _finish(self, operator: Node) -> Summary:
         self._say("draining")
         why, trace = await self._causes(operator)
         before = await self._summary(operator)
-        await self._children["edge"].stop()
+        await self._demo.children["edge"].stop()
         await asyncio.sleep(SETTLE_S)
         after = await self._summary(operator)
         # The rows of the edge as a reader are from before it stopped. So are the problems and the leader, because it may be a voter.
@@ -299,13 +216,13 @@ class Supervisor:
         audit = audit_of(Answers({name: report.rows for name, report in everyone.answers.items()}))
         control = control_of(groups_of(everyone.answers, operator.inspector.voters))
         problems = problems_of(operator, everyone)
-        tap = self._tap
+        tap = self._demo.tap
         return Summary(
             ready_s=self._ready_s,
-            nodes=[Process(child.pid, **child.identity) for child in self._children.values()],
+            nodes=[Process(child.pid, **child.identity) for child in self._demo.children.values()],
             routes=audit.routes,
             unexplained=audit.unexplained,
-            refused=list(self._refused),
+            refused=list(self._demo.refused),
             leader=ControlLeader(control.group, control.leader, control.term, control.token, control.voters),
             broker=BrokerView(server_version(), tap.frames_seen, tap.plaintext_found, tap.control_found),
             problems=[*lines_of(problems, "error"), *(f"no answer from {node}" for node in everyone.silent)],
@@ -315,12 +232,7 @@ class Supervisor:
     async def _close(self) -> None:
         if self._health is not None:
             await asyncio.to_thread(self._health.close)
-        for child in reversed(list(self._children.values())):
-            await child.stop()
-        await self._tap.stop()
-        self._mesh.stop()
-        if self._temporary is not None:
-            self._temporary.cleanup()
+        await self._demo.close()
 
 
 async def _ask_all(

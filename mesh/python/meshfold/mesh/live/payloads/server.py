@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any, Final
 
 from meshfold.core import Address, Route
@@ -20,6 +19,8 @@ from meshfold.core.model.registry import Action
 from meshfold.core.payloads.chunks import INDEX, ChunkIndex
 from meshfold.core.payloads.reference import Reference
 from meshfold.core.ports import Decision
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.audit_log import AuditLog
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.this_node import ThisNode
@@ -55,11 +56,7 @@ def authorize(book: GrantBook, sender: Identity, address: Address, reference: Re
 
 
 class PayloadServer:
-    """Sends chunks to readers. The grant is checked for each chunk, so a revocation ends a transfer.
-
-    :param shared: returns the route with an address, if this node shares it
-    :param in_grace: whether a voter was heard within the grace period of a route
-    """
+    """Sends chunks to readers. The grant is checked for each chunk, so a revocation ends a transfer."""
 
     def __init__(
         self,
@@ -68,15 +65,15 @@ class PayloadServer:
         audit: AuditLog,
         responder: Responder,
         policy_sync: PolicySync,
-        shared: Callable[[str], Route[Any] | None],
-        in_grace: Callable[[Route[Any]], bool],
+        bridges: Bridges,
+        rule: SealingRule,
     ) -> None:
         self._me = me
         self._trust = trust
         self._audit = audit
         self._policy_sync = policy_sync
-        self._shared = shared
-        self._in_grace = in_grace
+        self._bridges = bridges
+        self._rule = rule
         self._reads = asyncio.Semaphore(READS_MAX)
         self._waiting = 0
         responder.serve(PAYLOAD, self._answer)
@@ -85,11 +82,11 @@ class PayloadServer:
         address = Address.parse(query.route)
         self._policy_sync.require_fresh()
         decision = authorize(self._trust.book, sender, address, Reference.parse(query.reference))
-        route = self._shared(address.text)
+        route = self._bridges.shared(address.text)
         if route is None:
             # Readers try again, because this node may just have started.
             raise WouldBlock(f"{self._me.name} does not share {address.short}", route=address.short)
-        if not self._in_grace(route):
+        if not self._rule.in_grace(route):
             raise NoQuorum(
                 f"no voter has confirmed the policy within the grace period of {route.text}",
                 fix="start a voter",

@@ -1,41 +1,37 @@
 """`Ledger`: the leading voter's account of one generation of the stream. It counts, countersigns and removes messages.
 
-Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are removed, and a stream
-that has less has lost data.
-
 A message is counted only if its writer was entitled to store it. All others are foreign: they are removed, and push nothing out.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
-from collections import OrderedDict, deque
-from typing import Final, NamedTuple
+from collections import OrderedDict
+from typing import Final
 
 from msgspec import structs
 
 from meshfold.core import Address
 from meshfold.core.concurrency.tasks import all_of
-from meshfold.core.errors import FrameRejected
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.site_names import is_mirror
-from meshfold.mesh.protocol.store import Anchor, Declared
+from meshfold.mesh.protocol.store import Declared
 from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.store.entry import LABEL_HEADER, Label, ticket_for
 from meshfold.mesh.store.entry_reader import Delivery
+from meshfold.mesh.voter.store.attester import Attester
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.foreign import ForeignMessages
+from meshfold.mesh.voter.store.held_entries import HeldEntries, Place
 from meshfold.mesh.voter.store.owners import Owners
 from meshfold.mesh.voter.store.revocation_times import RevocationTimes
+from meshfold.mesh.voter.store.route_usages import RouteUsages
 from meshfold.mesh.voter.store.store_times import StoreTimes
-from meshfold.mesh.voter.store.stream import CALL_S, Stream
+from meshfold.mesh.voter.store.stream import Stream
 from meshfold.mesh.voter.store.usage import Usage
-from meshfold.security import Identity, tag_of
-from meshfold.security.stored import DIGESTS_MAX, StoreCheckpoint
 
 __all__ = ("Ledger",)
 
@@ -43,12 +39,7 @@ __all__ = ("Ledger",)
 MESSAGE_BYTES: Final = 34
 #: Headers of a message with a label: that, its size, and the expected stream.
 HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
-#: Entries that may wait for their checkpoint. Further ones get none, so their writers store them again.
-UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
-#: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed the revocation, and
-#: would store them again behind later ones. So the entries of a former owner are removed only after this time.
-REGRANTED_NS: Final = 2 * 10**9
-#: Usages that are saved at once, and routes that are checked at once.
+#: Routes that are checked at once.
 AT_ONCE: Final = 64
 #: Routes whose entries one check of the stream compares. Each takes a call.
 CHECKED_MAX: Final = 256
@@ -56,23 +47,6 @@ CHECKED_MAX: Final = 256
 IDLE_HEAD_MS: Final = 600_000
 #: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
 MIRRORED_MAX: Final = 4096
-
-
-class _Place(NamedTuple):
-    """Where another leader can continue to count. See `Head`."""
-
-    counted: Anchor
-    after_ms: int
-
-
-class _Refused(NamedTuple):
-    """An entry of a former owner, which waits for its removal."""
-
-    message: Delivery
-    label: Label
-    before: _Place
-    #: by the clock of the event loop
-    remove_at: float
 
 
 class Ledger:
@@ -90,39 +64,30 @@ class Ledger:
         head: Head,
         term: int,
     ) -> None:
-        self._me = me
-        self._trust = trust
-        self._subjects = subjects
-        self._loop = asyncio.get_running_loop()
+        self._clock = me.clock
         self._catalog = catalog
         self._stream = stream
         self.head = head
         self.term = term
         self.routes = catalog.routes()
-        self._usages: dict[str, Usage] = {}
+        self._usages = RouteUsages(subjects, catalog, stream, head, self.routes)
         #: the last message that was counted, and the last one up to which all checkpoints are stored
         self.counted = self.signed = head.counted
         #: up to here, all foreign messages are removed as well
-        self._settled = _Place(head.counted, head.after_ms)
+        self._settled = Place(head.counted, head.after_ms)
         self._times = StoreTimes(head.after_ms)
         self._owners = Owners(me.clock, trust.directory, trust.book, catalog, revocations)
-        self._signers = set(map(tag_of, catalog.signers()))
-        self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
-        self._unsigned_count = 0
-        #: the last entries of writers that did not own their routes
-        self._refused: dict[tuple[Address, bytes], deque[_Refused]] = {}
-        #: results of `_last_signed`; only nodes that were given a ticket get here
-        self._signed_before: dict[tuple[Address, bytes], int] = {}
+        self._attester = Attester(
+            me, trust.directory, subjects, catalog, stream, head, self.routes, self.declared
+        )
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
         self._foreign = ForeignMessages(
             me.name, records.audit, records.refusals, catalog, stream, head.stream, term
         )
+        self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
         #: the routes that this round of checks has not reached
         self._unchecked: list[str] = []
-        self._unsaved: set[str] = set()
-        #: an earlier leader may have ended between saving and purging
-        self._unpurged = set(self.routes)
         #: whether `settle` should not wait for its time
         self.urgent = False
         #: whether the stream has entries that cannot be read
@@ -130,9 +95,7 @@ class Ledger:
 
     def usage(self, address: str) -> Usage:
         """The usage of a route."""
-        if address not in self._usages:
-            self._usages[address] = self._catalog.usage(address, self.head.generation)
-        return self._usages[address]
+        return self._usages.of(address)
 
     def declared(self, address: str, writer: bytes) -> Declared:
         """What a writer needs to store entries of a route."""
@@ -156,7 +119,7 @@ class Ledger:
             return False
         kind = prefix[2]
         if kind == "sc":
-            return label.writer in self._signers and self._add(address, kind, message, label)
+            return label.writer in self._attester.signers and self._add(address, kind, message, label)
         if kind == "s" and message.subject != self._stream.entries_subject(address):
             return False
         if address not in self._addresses:
@@ -164,34 +127,17 @@ class Ledger:
         key = (self._addresses[address], label.writer)
         if self._owners.owned(*key, self._times.stored_ms(message.time_ns)):
             return self._accept(key, kind, message, label)
-        was_accepted = message.time_ns <= self.head.cleaned_ns or message.seq <= await self._last_signed(key)
+        was_accepted = (
+            message.time_ns <= self.head.cleaned_ns or message.seq <= await self._attester.last_signed(key)
+        )
         if address not in self.routes:
             return False  # It was purged meanwhile.
         if was_accepted:
             # It gets no new checkpoint, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
         if kind == "s":
-            self._refuse(key, message, label)
+            self._held.hold(key, message, label, self._place())
         return kind == "s"
-
-    async def _last_signed(self, key: tuple[Address, bytes]) -> int:
-        """Return the last entry of a writer that a checkpoint names, or 0.
-
-        Voters that were restored from a backup do not know the grants under which their predecessors accepted it.
-        """
-        if key not in self._signed_before:
-            address, tag = key
-            subject = self._subjects.checkpoints(tag, address)
-            message = await self._stream.message(self.head.stream, last_by_subj=subject)
-            self._signed_before[key] = 0
-            if message is not None:
-                with contextlib.suppress(FrameRejected):
-                    checkpoint = StoreCheckpoint.parse(message.data)
-                    producer = checkpoint.producer_pub
-                    checkpoint.verify(self._me.context.cluster, address, producer, self._catalog.signers())
-                    if tag_of(producer) == tag and checkpoint.last_seq < message.seq:
-                        self._signed_before[key] = checkpoint.last_seq
-        return self._signed_before[key]
 
     def _label(self, message: Delivery, address: str) -> Label | None:
         """Return the label of a message, or None if no writer of the route has made one for it."""
@@ -218,7 +164,7 @@ class Ledger:
         retention = self.routes[address].retention
         events = label.events if kind == "s" else None
         usage.add(message.anchor, _size_of(message) + more_bytes, events, retention)
-        self._unsaved.add(address)
+        self._usages.unsaved.add(address)
         self.urgent |= usage.size_bytes > retention.size_bytes * 9 // 8
         return True
 
@@ -227,104 +173,50 @@ class Ledger:
         address = key[0].text
         if kind != "s":
             return self._add(address, kind, message, label)
-        refused = self._refused.get(key, deque())
-        while refused and refused[0].message.time_ns < message.time_ns - REGRANTED_NS:
-            self._discard(refused)
-        if not self._add(address, kind, message, label, sum(_size_of(entry.message) for entry in refused)):
+        held = self._held.just_before(key, message.time_ns)
+        if not self._add(address, kind, message, label, sum(_size_of(entry.message) for entry in held)):
             return False
-        entries = [(entry.message.seq, entry.label.digest) for entry in self._refused.pop(key, ())]
+        self._held.release(key)
+        entries = [(entry.message.seq, entry.label.digest) for entry in held]
         entries.append((message.seq, label.digest))
-        if self._unsigned_count < UNSIGNED_MAX:
-            self._unsigned.setdefault(key, []).extend(entries)
-            self._unsigned_count += len(entries)
+        self._attester.add(key, entries)
         if is_mirror(address):
             self._mirrored[message.seq] = label.digest
             if len(self._mirrored) > MIRRORED_MAX:
                 self._mirrored.popitem(last=False)
         return True
 
-    def _refuse(self, key: tuple[Address, bytes], message: Delivery, label: Label) -> None:
-        refused = self._refused.setdefault(key, deque())
-        if len(refused) >= DIGESTS_MAX:
-            self._discard(refused)
-        before = _Place(self.counted, self._times.after_ms)
-        refused.append(_Refused(message, label, before, self._loop.time() + REGRANTED_NS / 1e9))
-
-    def _discard(self, refused: deque[_Refused]) -> None:
-        """Give up the oldest of these entries."""
-        message = refused.popleft().message
-        self._foreign.add(message.seq, message.subject)
-
     async def settle(self) -> None:
         """Remove foreign messages and what exceeds a size or count, then store the checkpoints that are due."""
         self.urgent = False
-        for key, refused in list(self._refused.items()):
-            while refused and refused[0].remove_at <= self._loop.time():
-                self._discard(refused)
-            if not refused:
-                del self._refused[key]
+        self._held.expire()
         await self._foreign.remove(self.routes)
-        await self.expire(self._unsaved, 0)
-        for (address, tag), entries in list(self._unsigned.items()):
-            while entries:
-                await self._sign(address, tag, entries[:DIGESTS_MAX])
-                del entries[:DIGESTS_MAX]
-            del self._unsigned[address, tag]
+        await self.expire(self._usages.unsaved, 0)
+        await self._attester.sign_all()
         self.signed = self.counted
-        self._unsigned_count = 0
-        waiting = (refused[0].before for refused in self._refused.values())
-        self._settled = min(
-            waiting, key=lambda place: place.counted.seq, default=_Place(self.counted, self._times.after_ms)
-        )
+        self._settled = self._held.earliest() or self._place()
 
-    async def _sign(self, address: Address, tag: bytes, entries: list[tuple[int, bytes]]) -> None:
-        me = self._me
-        writer = self._catalog.writer(address.text, tag)
-        if writer is not None and address.text in self.routes:
-            node_pub = (self._trust.directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
-            record = StoreCheckpoint.sign(me.keys, me.context.cluster, address, node_pub, entries)
-            declared = self.declared(address.text, me.identity.tag)
-            await self._stream.jetstream.store(
-                self._subjects.checkpoints(tag, address), record, 0, declared, CALL_S
-            )
+    def _place(self) -> Place:
+        return Place(self.counted, self._times.after_ms)
 
     async def expire(self, addresses: set[str], now_ns: int) -> None:
-        """Remove what is beyond the retention of these routes at a time."""
-        self._unpurged |= {
-            one for one in addresses if self.usage(one).expire(self.routes[one].retention, now_ns)
-        }
-        for address in list(self._unpurged):
-            await self._purge(address)
+        """See `RouteUsages.expire`."""
+        await self._usages.expire(addresses, now_ns)
 
     async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
-        """Remove the messages of a route before a number."""
-        usage = self.usage(address)
-        usage.trim(before_seq)
-        usage.mark = max(usage.mark, mark)
-        self._unpurged.add(address)
-        await self._purge(address)
-
-    async def _purge(self, address: str) -> None:
-        usage = self.usage(address)
-        await self._catalog.put_usage(address, usage)
-        pattern = self._subjects.pattern("*", address, own_site=False)
-        await self._stream.purge(self.head.stream, pattern, usage.floor_seq)
-        self._unpurged.discard(address)
+        """See `RouteUsages.trim`."""
+        await self._usages.trim(address, before_seq, mark)
 
     async def remove(self, address: str) -> None:
         """Forget a route whose messages were removed."""
         await self._catalog.remove(address)
         del self.routes[address]
-        self._usages.pop(address, None)
+        self._usages.forget(address)
         self._addresses.pop(address, None)
-        self._unsaved.discard(address)
-        self._unpurged.discard(address)
 
     async def save(self) -> None:
         """Save the usages and the head, so that the next leader continues here."""
-        while some := list(self._unsaved)[:AT_ONCE]:
-            await all_of(self._catalog.put_usage(one, self.usage(one)) for one in some)
-            self._unsaved.difference_update(some)
+        await self._usages.save()
         counted, after_ms = self._settled
         if counted != self.head.counted or abs(after_ms - self.head.after_ms) >= IDLE_HEAD_MS:
             self.head = structs.replace(self.head, counted=counted, after_ms=after_ms)
@@ -343,11 +235,11 @@ class Ledger:
         """Whether the stream has the last message that was counted, and the entries of a route; with None, of the next routes in turn."""
         name = self.head.stream
         counted = self.counted
-        asked_ms = self._me.clock.now_ms()
+        asked_ms = self._clock.now_ms()
         info = await self._stream.info(name)
         if self.damaged or info.state.last_seq < counted.seq:
             return False
-        self._times.observe(info, asked_ms, self._me.clock.now_ms())
+        self._times.observe(info, asked_ms, self._clock.now_ms())
         self._times.reach(counted.seq)
         if not await self._has_entries(self._next_to_check() if address is None else [address]):
             return False

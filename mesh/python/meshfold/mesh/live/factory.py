@@ -1,4 +1,4 @@
-"""`BridgeFactory`: creates the bridges of `Node.share` and `Node.read`, and decides when a frame may be sealed."""
+"""`BridgeFactory`: creates the bridges of `Node.share` and `Node.read`."""
 
 from __future__ import annotations
 
@@ -7,23 +7,21 @@ from typing import Any, Final, Literal
 from meshfold.consensus import Fence
 from meshfold.core import Route
 from meshfold.core.concurrency.scope import Scope
-from meshfold.core.errors import KeyMissing, WiringError
+from meshfold.core.errors import WiringError
 from meshfold.core.model.policy import FlowPolicy, builtin_policy, resolve
 from meshfold.core.model.registry import Action
-from meshfold.mesh.live import IncomingBridge, OutgoingBridge
+from meshfold.mesh.live.audience import Announcer, Audience
 from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.incoming import IncomingBridge
+from meshfold.mesh.live.outgoing import OutgoingBridge
 from meshfold.mesh.live.retained_client import RetainedClient
+from meshfold.mesh.live.sealing_rule import SealingRule
 from meshfold.mesh.member.connection import BrokerConnection
-from meshfold.mesh.member.grace import check_grace
 from meshfold.mesh.member.policy_sync import PolicySync
 from meshfold.mesh.member.records import Records
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.presence.contacts import Contacts
-from meshfold.mesh.presence.discovery import Discovery
-from meshfold.mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
-from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.rpc.write_client import check_request_route
 from meshfold.mesh.rpc.write_server import WriteServer
 
@@ -46,10 +44,10 @@ class BridgeFactory:
         scope: Scope,
         bridges: Bridges,
         policy_sync: PolicySync,
-        voter_client: VoterClient,
+        rule: SealingRule,
         retained: RetainedClient,
-        contacts: Contacts,
-        discovery: Discovery,
+        audience: Audience,
+        announcer: Announcer,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -59,19 +57,24 @@ class BridgeFactory:
         self._scope = scope
         self._bridges = bridges
         self._policy_sync = policy_sync
-        self._voter_client = voter_client
+        self.rule = rule
         self._retained = retained
-        self._contacts = contacts
-        self._discovery = discovery
-        #: the grace periods of routes that have their own, by address
-        self._grace_ms: dict[str, int] = {}
-        #: by shared address: for which revision of the keyring, and from when until when, its keys were found
-        self._keyed: dict[str, tuple[int, int, int]] = {}
+        self._audience = audience
+        self._announcer = announcer
 
     def share(
-        self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None = None
+        self,
+        route: Route[Any],
+        express: bool,
+        fence: Fence | None,
+        flow: FlowPolicy | None,
+        *,
+        on_demand: bool = False,
     ) -> OutgoingBridge:
-        """Share a route, or return its open bridge. See `Node.share`."""
+        """Share a route, or return its open bridge. See `Node.share`.
+
+        :param on_demand: whether a new bridge sends nothing before a live reader is known
+        """
         known = self._bridges.outgoing.get(route.address)
         if known is not None and known.state != "closed":
             if fence is not None:
@@ -102,22 +105,19 @@ class BridgeFactory:
             self._records,
             self._scope,
             route,
-            may_send=self.may_send,
-            wants_metadata=self._contacts.wants_metadata,
-            prepare=self._prepare,
+            rule=self.rule,
+            audience=self._audience,
+            announcer=self._announcer,
             sent=self._bridges.sent,
             activity=self._bridges.activity,
             express=express,
+            on_demand=on_demand,
             flow=policy,
             write_server=self._write_server(route, fence),
         )
-        self._keyed.pop(route.address, None)
+        self.rule.forget_keys(route)
         self._bridges.add_outgoing(bridge)
         return bridge
-
-    def limit_grace(self, route: Route[Any], seconds: float) -> None:
-        """Send a route for at most this time without hearing a voter. Raises as `check_grace`."""
-        self._grace_ms[route.address] = check_grace(seconds)
 
     def _write_server(self, route: Route[Any], fence: Fence | None) -> WriteServer | None:
         if route.addr.variant != "request":
@@ -136,45 +136,6 @@ class BridgeFactory:
         )
         self._bridges.write_servers[route.address] = server
         return server
-
-    async def _prepare(self, route: Route[Any]) -> None:
-        """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
-        await self._connection.wait_for_login()
-        await self._discovery.announced(route.address)
-        bridge = self._bridges.outgoing.get(route.address)
-        if bridge is not None and bridge.on_demand and self._contacts.has_reader(route.address):
-            bridge.on_demand = False
-        if self._misses_own_keys(route):
-            await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
-
-    def _misses_own_keys(self, route: Route[Any]) -> bool:
-        return route.shreddable and not self._sealing.keyring.epochs.outside(route.addr.tokens)
-
-    def in_grace(self, route: Route[Any]) -> bool:
-        """Whether a voter confirmed the policy within the grace period of the mesh, and that of the route."""
-        return self._policy_sync.may_send(self._grace_ms.get(route.address))
-
-    def may_send(self, route: Route[Any], at_ms: int) -> bool:
-        """Whether a frame may be sealed now: the policy is not too old, and the keys of its epoch are here."""
-        if not self.in_grace(route):
-            return False
-        if route.secrecy == "none":
-            return True
-        keyring = self._sealing.keyring
-        revision, from_ms, until_ms = self._keyed.get(route.addr.text, (-1, 0, 0))
-        if revision == keyring.revision and from_ms <= at_ms < until_ms:
-            return True
-        if self._misses_own_keys(route):
-            self._policy_sync.request_keys()
-            return False
-        try:
-            for key_class in ("m", "d"):
-                keyring.key_for(key_class, route.addr, at_ms)
-        except KeyMissing:
-            self._policy_sync.request_keys()
-            return False
-        self._keyed[route.addr.text] = keyring.revision, *keyring.epochs.span(route.addr.tokens, at_ms)[1:]
-        return True
 
     def read(self, route: Route[Any]) -> IncomingBridge:
         """Read a route, or return its open bridge: whole events with PAYLOAD_OPEN, else metadata only."""
@@ -208,5 +169,5 @@ class BridgeFactory:
         if known is not None and known.state == "failed":
             known.close()
         self._bridges.add_incoming(bridge)
-        self._scope.call_soon_threadsafe(self._discovery.seek)
+        self._scope.call_soon_threadsafe(self._announcer.seek)
         return bridge
