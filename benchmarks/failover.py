@@ -19,7 +19,7 @@ from meshfold.mesh.node import Node
 from meshfold.mesh.node.local import LocalMesh
 
 from benchmarks.edge import say
-from benchmarks.reference import Result
+from benchmarks.reference import ROOT, Result
 
 __all__ = ("run_failover",)
 
@@ -49,7 +49,7 @@ class _Voters:
         """Start a voter, and return when it runs."""
         program = "from benchmarks import failover; failover.main()"
         process = self._processes[name] = await asyncio.create_subprocess_exec(
-            sys.executable, "-P", "-c", program, name, self._context, stdin=PIPE, stdout=PIPE
+            sys.executable, "-c", program, name, self._context, cwd=ROOT, stdin=PIPE, stdout=PIPE
         )
         assert process.stdout is not None
         if not await process.stdout.readline():
