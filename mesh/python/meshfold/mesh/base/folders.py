@@ -8,7 +8,7 @@ import os
 import pwd
 import stat
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import IO, Final, Self
 
@@ -16,7 +16,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh.base.files import leads_outside
 from meshfold.mesh.base.forks import register_after_fork
 
-__all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "user_folder")
+__all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "taking_turns", "user_folder")
 
 #: A folder with one of these files is a state folder.
 OURS: Final = frozenset(
@@ -221,3 +221,18 @@ class FolderLock:
 
     def __exit__(self, *exc_info: object) -> None:
         self.release()
+
+
+@contextlib.contextmanager
+def taking_turns(folder: Path) -> Generator[None]:
+    """Wait until no other process or thread is in such a block for this folder. The folder is created if it is missing.
+
+    :raises OSError: if the folder cannot be opened
+    """
+    folder.mkdir(exist_ok=True, mode=0o700)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)

@@ -14,6 +14,7 @@ from meshfold.core import escape_token
 from meshfold.core.errors import ConfigError
 from meshfold.core.model.registry import LAYERS, PLANES, Action
 from meshfold.mesh.base.files import write_private
+from meshfold.mesh.base.folders import taking_turns
 from meshfold.mesh.member.context import Context
 from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX, AuthorityFolder
 from meshfold.mesh.member.enrolment.enrolment import Enrolment
@@ -222,6 +223,12 @@ def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
 
     :raises ConfigError: if the authority's files cannot be read
     """
+    # Several commands may be the first to run as `operator`.
+    with taking_turns(context.state_dir / "nodes"):
+        return _enrol(context, name, now_ms)
+
+
+def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
     assert context.authority_dir is not None
     authority = AuthorityFolder.open(context.authority_dir)
     keys, identity = local_identity(authority, context.state_dir / "nodes", name, now_ms, ("node",))
