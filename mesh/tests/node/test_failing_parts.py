@@ -14,6 +14,7 @@ import pytest
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Node, Work
+from meshfold.mesh.node.cancel_scope import CancelScope
 from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.protocol.report import REPORT, AskReport
 from node_parts import parts_of
@@ -134,10 +135,12 @@ async def break_each_task(
         async with contextlib.AsyncExitStack() as stack:
             node = open_node()
             with owned_by(node.name):
-                parts = await app(await stack.enter_async_context(node))
+                with monkeypatch.context() as entering:
+                    # The node is kept alive, so that one start serves for many tasks. It keeps the method that it finds now.
+                    entering.setattr(CancelScope, "cancel", lambda scope, error: None)
+                    await stack.enter_async_context(node)
+                parts = await app(node)
             session = parts_of(node)
-            # The node is kept alive, so that one start serves for many tasks.
-            monkeypatch.setattr(session, "_fail", lambda error: None)
             # The next success of a short task would clear its problem before it is seen.
             monkeypatch.setattr(type(session.records.problems), "clear", lambda *args: None)
             for task, trap in tasks_of(node.name).items():
