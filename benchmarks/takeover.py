@@ -80,7 +80,7 @@ async def _first_write(hub: Node) -> float:
 
     async def write() -> None:
         with contextlib.suppress(MeshfoldError):
-            await hub._running().durable.log.jetstream.request(subject, b"probe", object, 1.0)
+            await hub._running().store.routes.log.jetstream.request(subject, b"probe", object, 1.0)
             accepted.append(time.monotonic())
 
     async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as writes:

@@ -313,9 +313,9 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         query = ChunkQuery(r.address, event.payload_reference or "", 1, 0)
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
-                await parts_of(outsider).durable.payloads.fetch(event, query, WAIT_S)
+                await parts_of(outsider).store.routes.payloads.fetch(event, query, WAIT_S)
         await operator.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
-            await parts_of(hub).durable.payloads.fetch(event, query, WAIT_S)
+            await parts_of(hub).store.routes.payloads.fetch(event, query, WAIT_S)
         await operator.query(DURABLE_PURGE, Purge(r.address), node="hub", timeout=WAIT_S)
         assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES

@@ -157,7 +157,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         return {row.route: getattr(row, field) for row in sites.status(folder_of(oslo, bergen)).routes}
 
     async def has_only_snapshots() -> bool:
-        async with parts_of(edge).durable.log.follow([state]) as follower:
+        async with parts_of(edge).store.routes.log.follow([state]) as follower:
             return {one.schema_id async for one in follower.backlog()} == {SNAPSHOT_SCHEMA}
 
     monkeypatch.setattr(Collector, "close", note_and_close)
@@ -280,7 +280,7 @@ async def test_the_link_itself_cannot_alter_an_event_and_verify_finds_damage(
         forged = [Parcel(1, one, real.frames) for one in flips(real.voucher)]
         forged += [Parcel(1, real.voucher, one) for one in flips(real.frames)]
         async with bergen.node("link-oslo") as link:
-            log = parts_of(link).durable.log
+            log = parts_of(link).store.routes.log
             mirror = mirror_of(COUNTS.addr, "oslo")
             card = folder.read().ours.fingerprint
             await log.declare(mirror, "at_least_once", Retention())

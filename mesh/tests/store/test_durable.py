@@ -130,7 +130,7 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
                     old.graph.publish(COUNTS, 4, key="a")
                     batch = tap.drain()
                     assert batch is not None
-                    await parts_of(old).durable.log.append(COUNTS, batch, token=token)
+                    await parts_of(old).store.routes.log.append(COUNTS, batch, token=token)
             await store(new, fresh, [5], "c")
         await eventually(lambda: 5 in values(seen))
         assert values(seen) == [1, 1, 2, 5]
@@ -144,7 +144,7 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
 async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: LocalMesh) -> None:
     origin = Origin.logical(b"job", bytes(8))
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        log = parts_of(edge).durable.log
+        log = parts_of(edge).store.routes.log
         position = Position()
         for r in (COUNTS, BLOBS):
             await log.declare(r, "effectively_once", Retention())
@@ -180,7 +180,7 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
 @pytest.mark.slow
 async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
-        log = parts_of(edge).durable.log
+        log = parts_of(edge).store.routes.log
         tap = edge.graph.links.tap(COUNTS)
         await log.declare(COUNTS, "at_least_once", Retention())
         for number in range(300):

@@ -225,7 +225,7 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     monkeypatch.setattr("meshfold.mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
         own = route("hub", "line", "own", schema=Schema.int())
-        log = parts_of(hub).durable.log
+        log = parts_of(hub).store.routes.log
         shared = await hub.share(own, contract="at_least_once").ready(WAIT_S)
         monkeypatch.setattr(log, "declare", lambda *_: asyncio.Event().wait())
         restart_server(mesh, lambda _: None)
@@ -280,7 +280,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
             shared = spare.share(COUNTS, contract="at_least_once")
-            log = parts_of(spare).durable.log
+            log = parts_of(spare).store.routes.log
             await store(spare, shared, [1, 2])
             await confirmed(shared)
             await shared.close()
@@ -358,7 +358,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         victim = parts.connection.subjects.route("s", COUNTS.addr)
         own = victim.replace(".edge.", ".liar.")
         delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
-        entries = parts_of(liar).durable.log.entries([COUNTS])
+        entries = parts_of(liar).store.routes.log.entries([COUNTS])
         original = await entries.next()
         # A request to itself would open the reply subject for a login with `allow_responses`.
         await liar.transport.publish(
@@ -395,7 +395,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             await liar.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
-                await parts_of(outsider).durable.log.entries([COUNTS]).next()
+                await parts_of(outsider).store.routes.log.entries([COUNTS]).next()
 
 
 @pytest.mark.slow
@@ -585,7 +585,7 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
 async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         parts = parts_of(edge)
-        log = parts_of(edge).durable.log
+        log = parts_of(edge).store.routes.log
         declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
         subject = parts.connection.subjects.route("s", BLOBS.addr)
         transport: Any = edge.transport
@@ -618,7 +618,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
     asking = asyncio.Event()
     monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.05)
     async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
-        monkeypatch.setattr(parts_of(edge).durable.log, "declare", declare)
+        monkeypatch.setattr(parts_of(edge).store.routes.log, "declare", declare)
         shared = edge.share(COUNTS, contract="at_least_once")
         await asking.wait()
         await shared.close()
@@ -664,7 +664,7 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
         for number in range(6):
             await store(edge, shared, [number])
         monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
-        async with parts_of(hub).durable.log.follow([COUNTS]) as follower, asyncio.timeout(WAIT_S):
+        async with parts_of(hub).store.routes.log.follow([COUNTS]) as follower, asyncio.timeout(WAIT_S):
             await follower.entries.open()
             await eventually(lambda: vars(follower.entries)["_consumer"].broken)
             assert [(await follower.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
@@ -684,7 +684,7 @@ async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mes
 
         with pytest.raises(TransportTimeout):
             await asyncio.wait_for(
-                parts_of(hub).durable.log.jetstream.receive(kill, "", object, 3600), WAIT_S
+                parts_of(hub).store.routes.log.jetstream.receive(kill, "", object, 3600), WAIT_S
             )
         mesh.restart_server()
         await eventually(lambda: hub.transport.connected)

@@ -158,7 +158,7 @@ async def test_routes_are_checked_in_turn_until_a_loss_is_found(
     monkeypatch.setattr(ledger, "CHECKED_MAX", 1)
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            await parts_of(edge).durable.log.declare(BLOBS, "at_least_once", Retention())
+            await parts_of(edge).store.routes.log.declare(BLOBS, "at_least_once", Retention())
             shared = edge.share(COUNTS, contract="at_least_once")
             await store(edge, shared, [1])
             await confirmed(shared)
@@ -184,7 +184,7 @@ class Contractor:
 
     @classmethod
     async def declare(cls, mesh: LocalMesh, node: Node) -> Contractor:
-        declared = await parts_of(node).durable.log.declare(
+        declared = await parts_of(node).store.routes.log.declare(
             COUNTS, "at_least_once", Retention(size_bytes=MIB)
         )
         return cls(mesh, node, declared.ticket)

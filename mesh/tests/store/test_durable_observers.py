@@ -371,7 +371,7 @@ async def test_a_bridge_that_opens_again_repeats_nothing_while_another_reader_ho
         await eventually(lambda: len(seen) == 3)
         await bridge.close()
         reader.read(COUNTS, contract="effectively_once", name="billing")
-        await eventually(lambda: len(parts_of(reader).durable.committer.inputs) == 2)
+        await eventually(lambda: len(parts_of(reader).store.routes.committer.inputs) == 2)
         may_return.set()
         await store(edge, shared, range(3, 6))
         await eventually(lambda: 5 in seen)

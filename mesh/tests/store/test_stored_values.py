@@ -54,7 +54,7 @@ async def test_a_display_has_the_current_outputs_after_a_takeover_and_a_restart(
 
 async def test_the_highest_token_of_a_task_wins_and_excludes_no_other_task(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
-        log = parts_of(edge).durable.log
+        log = parts_of(edge).store.routes.log
         seen = collect(hub)
         await log.declare(COUNTS, "effectively_once", Retention())
         await hub.read(COUNTS, contract="latest").ready(WAIT_S)
@@ -102,7 +102,7 @@ async def test_commands_show_an_output_without_readers_and_a_reader_without_even
         assert await rows("audit", "flow") == await rows("top") == [("hub", 0)]
         await reader.close()
         hub.graph.publish(LOAD, 99)
-        await eventually(lambda: any(row.entries for row in parts_of(a).durable.outbox_rows()))
+        await eventually(lambda: any(row.entries for row in parts_of(a).store.routes.outbox_rows()))
         assert await rows("top") == [(None, 1)]
         assert (
             await command(mesh, "route", "watch", ALARM.text, "--count", "1")

@@ -292,7 +292,7 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
         journal = vars(term)["_journal"]
-        assert await parts_of(a).durable.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
+        assert await parts_of(a).store.routes.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
         await first.close()
         hub.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))
@@ -512,7 +512,7 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
             first, second = [
                 await one.singleton("totals", lease=LEASE_S)(add_up).ready(WAIT_S) for one in (a, b)
             ]
-            monkeypatch.setattr(parts_of(a).durable.committer.store, "write", full)
+            monkeypatch.setattr(parts_of(a).store.routes.committer.store, "write", full)
             totals = collect(hub, TOTALS)
             hub.graph.publish(NUMBERS, 1)
             await eventually(lambda: totals and "disk is full" in str(parts_of(a).records.problems.lines()))

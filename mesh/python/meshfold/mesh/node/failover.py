@@ -21,7 +21,7 @@ from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.security import Keyring
 
 if TYPE_CHECKING:
-    from meshfold.mesh.store.routes import DurableRoutes
+    from meshfold.mesh.store.lazy_store import LazyStore
     from meshfold.mesh.work.queues.queues import Queues
     from meshfold.mesh.work.task import TaskSpec
     from meshfold.mesh.work.term import Term
@@ -48,7 +48,7 @@ class Failover:
         responder: Responder,
         voters: VoterClient,
         discovery: Discovery,
-        durable: Callable[[], DurableRoutes],
+        store: LazyStore,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -62,7 +62,7 @@ class Failover:
         #: runs the campaigns of this node, for its work and for `Node.election`
         self.electorate = MeshElectorate(voters)
         self._discovery = discovery
-        self._durable = durable
+        self._store = store
         self._works: Works | None = None
 
     @property
@@ -81,7 +81,7 @@ class Failover:
             self._keyring,
             self._records,
             self._works_scope,
-            self._durable(),
+            self._store.routes,
             self._voters,
             self.electorate,
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,16 +18,13 @@ from meshfold.mesh.store.window import ReaderWindow
 
 if TYPE_CHECKING:
     from meshfold.core.actors.spec import Note
-    from meshfold.mesh.store.routes import DurableRoutes
+    from meshfold.mesh.store.lazy_store import LazyStore
 
 __all__ = ("NetworkHost",)
 
 
 class NetworkHost:
-    """The side of a node that `NodePlacement` uses.
-
-    :param durable: returns the durable routes, which are created on first use
-    """
+    """The side of a node that `NodePlacement` uses."""
 
     def __init__(
         self,
@@ -38,7 +34,7 @@ class NetworkHost:
         requester: Requester,
         discovery: Discovery,
         bridges: Bridges,
-        durable: Callable[[], DurableRoutes],
+        store: LazyStore,
     ) -> None:
         #: the event loop of the node, in which `attach` and `detach` must run
         self.loop = scope.loop
@@ -48,7 +44,7 @@ class NetworkHost:
         self._requester = requester
         self._discovery = discovery
         self._bridges = bridges
-        self._durable = durable
+        self._store = store
 
     def require(self, action: Action, route: Route[Any]) -> None:
         """Return if the node may take an action on a route.
@@ -69,8 +65,8 @@ class NetworkHost:
 
     async def attach(self, network: str, note: Note, *, restore: bool) -> None:
         """Save the states of a network's actors with the node's positions from now on. See `Committer.attach`."""
-        await self._durable().committer.attach(network, note, restore=restore)
+        await self._store.routes.committer.attach(network, note, restore=restore)
 
     async def detach(self, network: str) -> None:
         """Undo `attach`. See `Committer.detach`."""
-        await self._durable().committer.detach(network)
+        await self._store.routes.committer.detach(network)

@@ -260,7 +260,7 @@ class Node:
         if contract != "at_most_once":
             from meshfold.mesh.store.options import ShareOptions
 
-            return session.durable.share(
+            return session.store.routes.share(
                 r, ShareOptions.of(contract, *storing), flow, express=express, fence=fence
             )
         if any(option is not None for option in storing):
@@ -281,7 +281,7 @@ class Node:
         :raises StoreDamaged: if the broker has lost its stream meanwhile; call this again
         :raises MeshfoldError: as `Bridge.reached`
         """
-        return self._reply(self._running().durable.store_payload(event, timeout))
+        return self._reply(self._running().store.routes.store_payload(event, timeout))
 
     def read(
         self,
@@ -321,7 +321,7 @@ class Node:
         if site is not None:
             source = session.site_parts().source(r, site)
             source.restrict_queries()
-        return session.durable.read(r, options, source)
+        return session.store.routes.read(r, options, source)
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
         """Read the `latest` route `r` of several sites, and publish one value for each key on `into`, in this graph.
@@ -336,7 +336,9 @@ class Node:
         :raises WiringError: if there is no site or one twice, or `into` is `r` or has a merge already
         """
         session = self._running()
-        return session.durable.merge(into, lambda scope: session.site_parts().merge(scope, r, sites, into))
+        return session.store.routes.merge(
+            into, lambda scope: session.site_parts().merge(scope, r, sites, into)
+        )
 
     async def run_link(
         self, site: str, *, relay: str | None = None, login: Login | None = None, listen: str | None = None

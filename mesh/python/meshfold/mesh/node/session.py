@@ -52,12 +52,13 @@ from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.presence.key_relay import KeyRelay
 from meshfold.mesh.presence.voter_watch import VoterWatch
 from meshfold.mesh.protocol.report import REPORT
-from meshfold.mesh.protocol.route_rows import ROWS, OutboxRow
+from meshfold.mesh.protocol.route_rows import ROWS
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Responder
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.rpc.write_client import WriteClient
+from meshfold.mesh.store.lazy_store import LazyStore
 from meshfold.mesh.telemetry import TelemetrySettings
 from meshfold.mesh.transport.connect import connect_within
 from meshfold.mesh.voter.voter_role import VoterRole
@@ -66,7 +67,6 @@ from meshfold.mesh.voter.voter_services import VoterParts
 if TYPE_CHECKING:
     from meshfold.mesh.node.network_host import NetworkHost
     from meshfold.mesh.sites.parts import Parts
-    from meshfold.mesh.store.routes import DurableRoutes
 
 __all__ = ("Session",)
 
@@ -153,7 +153,9 @@ class Session:
         self.presence = self._create_presence(clock_check)
         self.policy_sync.on_policy(lambda record: bridges.wake())
         self._create_live_parts(bridge_scope)
-        self._durable: DurableRoutes | None = None
+        self.store = self._create_store()
+        payloads = PayloadClient(name, graph, trust, requester, self.presence.discovery, self.store)
+        stages.work.defer(payloads.close)
         self.failover = self._create_failover()
         bridges.on_producer_ended(self.failover.producer_ended)
         self._answer_queries()
@@ -259,7 +261,22 @@ class Session:
             self.presence.contacts.audience,
             discovery,
         )
-        self._stages.work.defer(self._payload_client().close)
+
+    def _create_store(self) -> LazyStore:
+        return LazyStore(
+            self.me,
+            self.trust,
+            self.sealing,
+            self.connection,
+            self.records,
+            self.requester,
+            self.responder,
+            self.voter_client,
+            self.policy_sync,
+            self.bridges,
+            self.bridge_factory,
+            self._stages.durable,
+        )
 
     def _create_failover(self) -> Failover:
         return Failover(
@@ -272,7 +289,7 @@ class Session:
             self.responder,
             self.voter_client,
             self.presence.discovery,
-            lambda: self.durable,
+            self.store,
         )
 
     def _answer_queries(self) -> None:
@@ -282,7 +299,9 @@ class Session:
         responder = self.responder
         bridges = self.bridges
         receiver = self.presence.receiver
-        tables = RouteTables(me, trust, records.recorder, bridges, receiver, self.failover, self._outboxes)
+        tables = RouteTables(
+            me, trust, records.recorder, bridges, receiver, self.failover, self.store.outbox_rows
+        )
         self.reporter = Reporter(
             me,
             trust,
@@ -322,55 +341,6 @@ class Session:
             self.bridge_factory.rule,
         )
 
-    def _payload_client(self) -> PayloadClient:
-        return PayloadClient(
-            self.me.name,
-            self.me.graph,
-            self.trust,
-            self.requester,
-            lambda tag: self.presence.discovery.find(id=tag.hex()),
-            lambda event, query, timeout_s: self.durable.payloads.fetch(event, query, timeout_s),
-        )
-
-    @property
-    def durable(self) -> DurableRoutes:
-        """The durable routes. A node that uses none does not load them."""
-        if self._durable is None:
-            self._durable = self._create_durable()
-        return self._durable
-
-    def _create_durable(self) -> DurableRoutes:
-        from meshfold.mesh.store.log import DurableLog
-        from meshfold.mesh.store.payloads import StoredPayloads
-        from meshfold.mesh.store.routes import DurableRoutes
-
-        log = DurableLog(
-            self.me,
-            self.trust,
-            self.sealing,
-            self.connection,
-            self.records,
-            self.requester,
-            self.voter_client,
-            self.policy_sync,
-            self.bridge_factory.rule,
-        )
-        payloads = StoredPayloads(
-            self.me.graph, self.connection.subjects, self.records.refusals, self.voter_client, log
-        )
-        return DurableRoutes(
-            self.me,
-            self.trust,
-            self.sealing.keyring,
-            self.records,
-            self._stages.durable,
-            self.responder,
-            self.bridges,
-            self.bridge_factory,
-            log,
-            payloads,
-        )
-
     def site_parts(self) -> Parts:
         """Return the parts that links between sites need."""
         from meshfold.mesh.sites.parts import Parts
@@ -383,7 +353,7 @@ class Session:
             self.policy_sync,
             self.voter_client,
             self.responder,
-            self.durable,
+            self.store.routes,
             self.reporter.show_link,
         )
 
@@ -398,11 +368,8 @@ class Session:
             self.requester,
             self.presence.discovery,
             self.bridges,
-            lambda: self.durable,
+            self.store,
         )
-
-    def _outboxes(self) -> list[OutboxRow]:
-        return [] if self._durable is None else self._durable.outbox_rows()
 
     async def start(self, wait_s: float | None = None, *, needs_keys: bool = True) -> None:
         """Connect and take part. After an error, `close` ends what was started.

@@ -7,7 +7,7 @@ import concurrent.futures
 import threading
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from meshfold.core import Event, Graph
 from meshfold.core.errors import (
@@ -36,12 +36,24 @@ PAUSE_S: Final = 0.25
 Place = Callable[[Event[Any], ChunkQuery, float], Awaitable[ChunkPart | None]]
 
 
-class PayloadClient:
-    """Asks the producer of an event, and the store. Implements `RemotePayloads`. Create it in the node's event loop.
+class Members(Protocol):
+    """Knows the members that this node has not heard itself."""
 
-    :param find: returns the living member with a tag
-    :param stored: asks the store
-    """
+    async def find(self, *, id: str) -> Identity | None:
+        """Return the living member with an id; None if there is none."""
+        ...
+
+
+class ChunkStore(Protocol):
+    """Has the chunks that producers have stored."""
+
+    async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+        """Return a chunk within a time; None if it is not stored."""
+        ...
+
+
+class PayloadClient:
+    """Asks the producer of an event, and the store. Implements `RemotePayloads`. Create it in the node's event loop."""
 
     def __init__(
         self,
@@ -49,16 +61,16 @@ class PayloadClient:
         graph: Graph,
         trust: MeshTrust,
         requester: Requester,
-        find: Callable[[bytes], Awaitable[Identity | None]],
-        stored: Place,
+        members: Members,
+        store: ChunkStore,
     ) -> None:
         self._node_name = node_name
         self._graph = graph
         self._trust = trust
         self._loop = asyncio.get_running_loop()
         self._requester = requester
-        self._find = find
-        self._stored = stored
+        self._members = members
+        self._store = store
         self._loop_thread = threading.get_ident()
         self._lock = threading.Lock()
         self._running: set[concurrent.futures.Future[bytes]] = set()
@@ -102,7 +114,7 @@ class PayloadClient:
         if not places:
             # Only files are stored.
             is_file = Reference.parse(event.payload_reference or "").root
-            places += (self._ask_owner, self._stored) if is_file else (self._ask_owner,)
+            places += (self._ask_owner, self._store.fetch_chunk) if is_file else (self._ask_owner,)
         data = b""
         while True:
             query = ChunkQuery(event.route.address, event.payload_reference or "", number, len(data))
@@ -114,7 +126,9 @@ class PayloadClient:
                 return data
 
     async def _ask_owner(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart:
-        owner = self._trust.directory.lookup(event.producer) or await self._find(event.producer)
+        owner = self._trust.directory.lookup(event.producer) or await self._members.find(
+            id=event.producer.hex()
+        )
         if owner is None:
             raise TransportTimeout("it is not running", subject=event.route.text, timeout_s=timeout_s)
         return await self._requester.ask(owner, PAYLOAD, query, timeout_s)
@@ -142,12 +156,14 @@ class PayloadClient:
                     places.insert(0, places.pop(places.index(place)))
                     return part
             # An owner that is only busy may still send what the store refuses.
-            refusals = [one for one in errors if not (one.retryable or isinstance(one, PayloadGone))]
-            if refusals and not any(isinstance(one, WouldBlock) for one in errors):
+            refusals = [
+                failure for failure in errors if not (failure.retryable or isinstance(failure, PayloadGone))
+            ]
+            if refusals and not any(isinstance(failure, WouldBlock) for failure in errors):
                 raise refusals[0]
-            if not any(one.retryable for one in errors):
+            if not any(failure.retryable for failure in errors):
                 raise errors[0]
-            because = "; ".join(one.what for one in errors)
+            because = "; ".join(failure.what for failure in errors)
             ask_s = min(2 * ask_s, timeout_s)
             if len(errors) < len(places):
                 because += (

@@ -1,0 +1,106 @@
+"""`LazyStore`: assembles the durable routes of a node when they are first used. A node that uses none starts faster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from meshfold.core import Event
+from meshfold.core.concurrency.scope import Scope
+from meshfold.mesh.live.bridges import Bridges
+from meshfold.mesh.live.factory import BridgeFactory
+from meshfold.mesh.member.connection import BrokerConnection
+from meshfold.mesh.member.policy_sync import PolicySync
+from meshfold.mesh.member.records import Records
+from meshfold.mesh.member.sealing import Sealing
+from meshfold.mesh.member.this_node import ThisNode
+from meshfold.mesh.member.trust import MeshTrust
+from meshfold.mesh.protocol.live import ChunkPart, ChunkQuery
+from meshfold.mesh.protocol.route_rows import OutboxRow
+from meshfold.mesh.rpc.requester import Requester
+from meshfold.mesh.rpc.responder import Responder
+from meshfold.mesh.rpc.voter_client import VoterClient
+
+if TYPE_CHECKING:
+    from meshfold.mesh.store.routes import DurableRoutes
+
+__all__ = ("LazyStore",)
+
+
+class LazyStore:
+    """The store as one node uses it. Only `routes` and `fetch_chunk` load it."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
+        requester: Requester,
+        responder: Responder,
+        voter_client: VoterClient,
+        policy_sync: PolicySync,
+        bridges: Bridges,
+        live: BridgeFactory,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._records = records
+        self._requester = requester
+        self._responder = responder
+        self._voter_client = voter_client
+        self._policy_sync = policy_sync
+        self._bridges = bridges
+        self._live = live
+        self._scope = scope
+        self._routes: DurableRoutes | None = None
+
+    @property
+    def routes(self) -> DurableRoutes:
+        """The durable routes. The first use loads their modules, and creates them."""
+        if self._routes is None:
+            self._routes = self._create()
+        return self._routes
+
+    def _create(self) -> DurableRoutes:
+        from meshfold.mesh.store.log import DurableLog
+        from meshfold.mesh.store.payloads import StoredPayloads
+        from meshfold.mesh.store.routes import DurableRoutes
+
+        log = DurableLog(
+            self._me,
+            self._trust,
+            self._sealing,
+            self._connection,
+            self._records,
+            self._requester,
+            self._voter_client,
+            self._policy_sync,
+            self._live.rule,
+        )
+        payloads = StoredPayloads(
+            self._me.graph, self._connection.subjects, self._records.refusals, self._voter_client, log
+        )
+        return DurableRoutes(
+            self._me,
+            self._trust,
+            self._sealing.keyring,
+            self._records,
+            self._scope,
+            self._responder,
+            self._bridges,
+            self._live,
+            log,
+            payloads,
+        )
+
+    async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+        """See `StoredPayloads.fetch`."""
+        return await self.routes.payloads.fetch(event, query, timeout_s)
+
+    def outbox_rows(self) -> list[OutboxRow]:
+        """See `DurableRoutes.outbox_rows`."""
+        return [] if self._routes is None else self._routes.outbox_rows()
