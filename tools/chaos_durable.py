@@ -92,7 +92,7 @@ async def relay(node: Node, stop: asyncio.Event) -> None:
     await stop.wait()
 
 
-def tally(acknowledged: set[int], numbers: list[int], counted: list[int]) -> dict[str, int]:
+def count_faults(acknowledged: set[int], numbers: list[int], counted: list[int]) -> dict[str, int]:
     """Count what is wrong with what a reader has received of the two routes."""
     relayed = [seen & ((1 << COUNT_SHIFT) - 1) for seen in counted]
     return {
@@ -180,12 +180,12 @@ class Durable(Workload):
         self, node: Node, acknowledged: set[int], received: tuple[list[int], list[int]]
     ) -> dict[str, int]:
         end = time.monotonic() + WAIT_S
-        while min(map(len, received)) < len(acknowledged) or tally(acknowledged, *received)["lost"]:
+        while min(map(len, received)) < len(acknowledged) or count_faults(acknowledged, *received)["lost"]:
             if time.monotonic() > end:
                 break
             await asyncio.sleep(1.0)
         rows = (await node.query(ROWS, AskRows(ACCOUNTING), node=node.name, timeout=WAIT_S)).flow
-        return tally(acknowledged, *received) | {
+        return count_faults(acknowledged, *received) | {
             "unexplained": sum(abs(row.unexplained) for row in rows),
             "dropped": sum(sum(row.dropped.values()) for row in rows),
         }

@@ -98,7 +98,7 @@ async def produce(node: Node, stop: asyncio.Event) -> None:
             _write(node.name, {"published": count, "last": first + count - 1})
 
 
-class Tally:
+class EventCounts:
     """Counts what a reader gets, independently of the mesh's own accounting.
 
     The route has one key. So within an incarnation every event is newer than the one before, also one that was fetched again.
@@ -146,12 +146,12 @@ class Tally:
 
 async def count_numbers(node: Node, stop: asyncio.Event) -> None:
     """Read the numbers, and write down the figures twice a second."""
-    tally = Tally()
-    with node.graph.observe(NUMBERS, tally.note):
+    counts = EventCounts()
+    with node.graph.observe(NUMBERS, counts.note):
         await node.read(NUMBERS).ready(WAIT_S)
         inlet = node._running().bridges.incoming[NUMBERS.address].inlet
         while not stop.is_set():
-            report = tally.report(inlet.attach_seq)
+            report = counts.report(inlet.attach_seq)
             _write(node.name, report)
             if report["out_of_order"]:
                 # This file outlasts a restart of the reader.

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from chaos_durable import COUNT_SHIFT, tally
-from chaos_workloads import Tally, event_faults
+from chaos_durable import COUNT_SHIFT, count_faults
+from chaos_workloads import EventCounts, event_faults
 
 READER = {"retained": 0, "received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
 PRODUCER = {"published": 10, "last": 9}
@@ -20,7 +20,7 @@ def test_a_wrong_figure_of_a_reader_fails_the_run(figure: str) -> None:
 
 
 def test_an_event_behind_a_refetched_one_is_out_of_order_and_both_are_described() -> None:
-    counts = Tally()
+    counts = EventCounts()
     for life, seq, taints in ((1, 1, ()), (1, 3, ("ORDER_KEYED",)), (1, 2, ()), (2, 1, ()), (1, 4, ())):
         event: Any = SimpleNamespace(
             producer=b"p", incarnation=bytes([life]), seq=seq, value=10 * life + seq, taints=taints
@@ -47,5 +47,5 @@ def test_an_explained_loss_fails_the_run_only_where_nothing_may_be_lost() -> Non
     ],
 )
 def test_each_fault_of_a_durable_route_is_found(relayed: list[tuple[int, int]], wrong: list[str]) -> None:
-    found = tally({7, 8}, [7, 8], [count << COUNT_SHIFT | number for count, number in relayed])
+    found = count_faults({7, 8}, [7, 8], [count << COUNT_SHIFT | number for count, number in relayed])
     assert [name for name, count in found.items() if count] == wrong

@@ -157,12 +157,12 @@ async def test_a_route_may_be_shared_while_a_heartbeat_is_composed(mesh: LocalMe
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(PRESSURE).ready(WAIT_S)
         bridge = parts_of(edge).bridges.outgoing[PRESSURE.address]
-        checkpoint = bridge.checkpoint
+        tally = bridge.tally
         # As another thread does.
-        vars(bridge)["checkpoint"] = lambda: (edge.share(LEVEL), checkpoint())[1]
+        vars(bridge)["tally"] = lambda: (edge.share(LEVEL), tally())[1]
         edge.graph.publish(PRESSURE, 1)
         await parts_of(edge).presence.heartbeats.beat()
-        del vars(bridge)["checkpoint"]
+        del vars(bridge)["tally"]
         await hub.read(LEVEL).ready(WAIT_S)
 
 
@@ -175,13 +175,13 @@ async def test_a_quiet_route_skips_heartbeats_until_a_reader_limits_its_producer
         bridges = parts_of(panel).bridges
         producer = Producer(edge.graph.producer, edge.graph.incarnation)
         bridge = bridges.incoming[LEVEL.address]
-        monkeypatch.setattr(bridge, "on_checkpoint", spy := Mock(wraps=bridge.on_checkpoint))
+        monkeypatch.setattr(bridge, "on_tally", spy := Mock(wraps=bridge.on_tally))
 
         def visits() -> int:
             heard = parts_of(panel).trust.directory.last(producer.tag)
             spy.reset_mock()
             for _ in range(QUIET_BEATS):
-                bridges.on_checkpoints(producer, heard.routes if heard else [])
+                bridges.on_tallies(producer, heard.routes if heard else [])
             return spy.call_count
 
         await until(lambda: visits() == 1)

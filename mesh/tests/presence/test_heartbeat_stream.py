@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from idle_mesh import simulate
-from lying import checkpoint
+from lying import tally
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Message
@@ -27,7 +27,7 @@ ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in
 
 def heartbeat(counter: int, *counts: int) -> Heartbeat:
     """With so many events on each route. It also reads the routes without events."""
-    routes = [checkpoint(r, published=count) for r, count in zip(ROUTES, counts, strict=False)]
+    routes = [tally(r, published=count) for r, count in zip(ROUTES, counts, strict=False)]
     reads = [f"d {route.address}" for route in routes if not route.published]
     return Heartbeat("edge", [b"grant"], 1, counter, {}, routes, reads)
 
@@ -93,8 +93,8 @@ async def test_changes_cannot_add_a_route_without_a_grant(mesh: LocalMesh) -> No
         directory = parts_of(hub).trust.directory
         tag = intruder.graph.producer
         await until(lambda: directory.alive(tag))
-        own = checkpoint(route("intruder", "line", "own", schema=Schema.int()))
-        vars(parts_of(intruder).bridges)["checkpoints"] = lambda: [own, checkpoint(ROUTES[0])]
+        own = tally(route("intruder", "line", "own", schema=Schema.int()))
+        vars(parts_of(intruder).bridges)["tallies"] = lambda: [own, tally(ROUTES[0])]
         await until(lambda: directory.owners(own.address))
         assert not directory.owners(ROUTES[0].address)
 

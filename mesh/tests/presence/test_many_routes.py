@@ -19,7 +19,7 @@ from meshfold.mesh.node.local import LocalMesh
 from meshfold.mesh.presence.heartbeats import Heartbeats
 from meshfold.mesh.protocol import paging
 from meshfold.mesh.protocol.call import Call
-from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Heartbeat, decode, encode
+from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, Tally, decode, encode
 from meshfold.security.grant import CHAIN_BYTES_MAX
 from meshfold.security.grant_book import GRANTS_EACH_MAX
 from node_parts import parts_of
@@ -92,15 +92,13 @@ async def test_a_heartbeat_looks_only_at_routes_that_have_changed(mesh: LocalMes
     async with mesh.node("hub"), mesh.node("edge") as edge:
         await asyncio.gather(*[edge.share(r).ready(WAIT_S) for r in ROUTES[:20]])
         bridges = parts_of(edge).bridges
-        before = bridges.checkpoints()
+        before = bridges.tallies()
         with mock.patch.object(
-            OutgoingBridge, "checkpoint", autospec=True, side_effect=OutgoingBridge.checkpoint
+            OutgoingBridge, "tally", autospec=True, side_effect=OutgoingBridge.tally
         ) as spy:
-            assert bridges.checkpoints() is before and bridges.reads() is bridges.reads()
+            assert bridges.tallies() is before and bridges.reads() is bridges.reads()
             edge.graph.publish(ROUTES[7], Reading(*[0.0] * 40))
-            assert [route.address for route in bridges.checkpoints() if route.published] == [
-                ROUTES[7].address
-            ]
+            assert [route.address for route in bridges.tallies() if route.published] == [ROUTES[7].address]
             assert spy.call_count == 1
 
 
@@ -138,9 +136,7 @@ def test_the_largest_message_of_a_heartbeat_fits_a_frame() -> None:
     address = ".".join(["x" * 48] * 6)
     count = 2**63 - 1
     dropped = dict.fromkeys(DROP_REASONS, count)
-    largest = Checkpoint(
-        address, bytes(8), "x" * 48, count, count, count, count, count, dropped, 2**32 - 1, count
-    )
+    largest = Tally(address, bytes(8), "x" * 48, count, count, count, count, count, dropped, 2**32 - 1, count)
     heartbeat = Heartbeat(
         name="edge",
         grants=[bytes(CHAIN_BYTES_MAX)] * GRANTS_EACH_MAX,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from guests import join_as
-from lying import WAIT_S, Liar, checkpoint, command
+from lying import WAIT_S, Liar, command, tally
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
@@ -134,7 +134,7 @@ async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: 
         mesh.node("intruder") as intruder,
     ):
         await edge.share(PRESSURE).ready(WAIT_S)
-        claims = [checkpoint(false, published=9000, offered=9000, sent_seq=7000), checkpoint(false)]
+        claims = [tally(false, published=9000, offered=9000, sent_seq=7000), tally(false)]
         await Liar(intruder).says(routes=claims, reads=[f"m {PRESSURE.address}"])
         life = parts_of(intruder).me.graph.incarnation
         await until(
@@ -159,7 +159,7 @@ async def test_a_heartbeat_with_impossible_claims_is_refused_and_counted(
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         before = sum(parts_of(hub).records.refusals.rejected.values())
-        await Liar(intruder).says(routes=[structs.replace(checkpoint(PRESSURE), **claim)])
+        await Liar(intruder).says(routes=[structs.replace(tally(PRESSURE), **claim)])
         await until(lambda: sum(parts_of(hub).records.refusals.rejected.values()) > before)
         assert not caplog.records
 
@@ -188,7 +188,7 @@ async def test_a_lie_that_is_sent_to_a_reader_directly_counts_as_little(
             beats = parts_of(intruder).presence.heartbeats
             victim = parts_of(panel)
             claim = structs.replace(
-                parts_of(intruder).presence.heartbeats._compose(10**6, False), routes=[checkpoint(false)]
+                parts_of(intruder).presence.heartbeats._compose(10**6, False), routes=[tally(false)]
             )
             heard: list[int] = []
             true = victim.presence.receiver.apply

@@ -187,7 +187,7 @@ def test_the_secret_of_a_used_token_does_not_replace_the_other_end() -> None:
         sim.settle()
 
 
-def test_impossible_checkpoints_of_the_other_end_are_refused() -> None:
+def test_impossible_statements_of_the_other_end_are_refused() -> None:
     with closing(Simulation(0, Rules())) as sim:
         sim.settle()
         sim.a.journal.totals.rejected.clear()
@@ -332,7 +332,7 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
             theirs = bytes([serial // 20] * 8)
             early = tuple((number(), number()) for _ in range(rng.randrange(3)))
             asked = victim.endpoint._senders["x"]._serial
-            checkpoints = (
+            statements = (
                 Offer(
                     theirs,
                     serial,
@@ -346,7 +346,7 @@ def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
                     ours.id, asked, rng.choice((mark(), ours.floor, ours.head)), number(), early, number()
                 ),
             )
-            lies: list[Message] = [Signed(tunnel.sign(encode(one))) for one in checkpoints]
+            lies: list[Message] = [Signed(tunnel.sign(encode(one))) for one in statements]
             lies += [Data(theirs, number(), Parcel(1, b"", b"?"), (number(), number())) for _ in range(4)]
             for lie in lies:
                 victim.endpoint.receive(tunnel.seal(encode(Packet(lie))), sim.now)

@@ -195,7 +195,7 @@ class Contractor:
         subjects = (
             self._subjects.route("s", COUNTS.addr),
             self._subjects.chunk(b"chunk", COUNTS.addr),
-            self._subjects.checkpoints(self._tag, COUNTS.addr),
+            self._subjects.attestations(self._tag, COUNTS.addr),
         )
         async with any_login(self._mesh) as transport:
             for subject in 5 * subjects:

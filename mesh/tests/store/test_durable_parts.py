@@ -21,7 +21,7 @@ from meshfold.mesh.store.values import Values
 from meshfold.mesh.voter.store.usage import SPANS_MAX, Usage
 from meshfold.ops.cli.store_check import StoreState, judge_store
 from meshfold.security import NodeKeys
-from meshfold.security.stored import StoreCheckpoint
+from meshfold.security.stored import Attestation
 from msgspec import structs
 from storing import BLOBS, COUNTS
 
@@ -185,23 +185,23 @@ def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
         assert {(one.producer, one.first_seq) for one in found} == set(model.values()), f"seed {seed}"
 
 
-def test_a_checkpoint_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:
+def test_an_attestation_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:
     voter = NodeKeys.generate()
     cluster = bytes(16)
     producer = bytes(32)
-    raw = StoreCheckpoint.sign(voter, cluster, COUNTS.addr, producer, [(3, b"a" * 32)])
-    StoreCheckpoint.parse(raw).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
+    raw = Attestation.sign(voter, cluster, COUNTS.addr, producer, [(3, b"a" * 32)])
+    Attestation.parse(raw).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
     for at in range(len(raw)):
         for changed in (raw[:at], raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]):
             with pytest.raises(FrameRejected):
-                StoreCheckpoint.parse(changed).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
+                Attestation.parse(changed).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
     for r, pub, signer in (
         (BLOBS, producer, voter.node_pub),
         (COUNTS, b"x" * 32, voter.node_pub),
         (COUNTS, producer, producer),
     ):
         with pytest.raises(FrameRejected):
-            StoreCheckpoint.parse(raw).verify(cluster, r.addr, pub, {signer})
+            Attestation.parse(raw).verify(cluster, r.addr, pub, {signer})
 
 
 def test_doctor_names_each_weak_setting_of_a_server() -> None:

@@ -12,11 +12,11 @@ import msgspec
 from meshfold.core import Route
 from meshfold.mesh import Node
 from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
+from meshfold.mesh.protocol.records import Heartbeat, Tally
 from node_parts import parts_of
 from raw_calls import raw_call
 
-__all__ = ("WAIT_S", "Done", "Liar", "checkpoint", "command")
+__all__ = ("WAIT_S", "Done", "Liar", "command", "tally")
 
 WAIT_S = 30.0
 
@@ -78,10 +78,10 @@ class Liar:
         self._session.responder.serve(raw_call(query, about_routes=True), answer)
 
 
-def checkpoint(r: Route[Any], **fields: Any) -> Checkpoint:
+def tally(r: Route[Any], **fields: Any) -> Tally:
     """What the owner of a route says of it."""
     known: dict[str, Any] = {"published": 10, "first_seq": 1, "offered": 10, "sent_seq": 10, "pending": 0}
-    return Checkpoint(
+    return Tally(
         address=r.address,
         schema_id=r.schema.id,
         schema_name=r.schema.name,

@@ -101,7 +101,7 @@ async def test_a_cancelled_barrier_does_not_end_the_reader(broker: NatsBroker) -
 async def test_messages_of_several_subscriptions_are_handled_in_the_order_of_the_connection(
     broker: NatsBroker,
 ) -> None:
-    """A checkpoint on one subject speaks of frames on another: they stand before it on the wire."""
+    """A tally on one subject speaks of frames on another: they stand before it on the wire."""
     one = broker.client("one", OPEN)
     two = broker.client("two", OPEN)
     await one.connect()

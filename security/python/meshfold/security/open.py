@@ -39,8 +39,8 @@ __all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
 
 #: The last number an event can have is one below.
 SEQ_MAX: Final = 2**64 - 1
-#: Incarnations whose counter checkpoints are kept, so that frames sent before a revocation are still accepted.
-CHECKPOINTS_MAX: Final = 16_384
+#: Incarnations whose tallies are kept, so that frames sent before a revocation are still accepted.
+TALLIES_MAX: Final = 16_384
 LIVES_EACH_MAX: Final = 16
 DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
@@ -131,7 +131,7 @@ class Opener(Guarded):
         wall_ns, mono_ns = self._clock.now()
         return wall_ns // 1_000_000, mono_ns // 1_000_000
 
-    def checkpoint(
+    def note_tallies(
         self, sender: bytes, incarnation: bytes, floors: Mapping[Address, tuple[int, int]]
     ) -> None:
         """Record the counters that a producer reports for its routes. Routes that it may not own now are ignored.
@@ -144,7 +144,7 @@ class Opener(Guarded):
         if not floors:
             return
         if (sender, incarnation) not in self._covered:
-            # The bound is per sender: a node that restarts often cannot displace the checkpoints of others.
+            # The bound is per sender: a node that restarts often cannot displace the tallies of others.
             lives = [life for life in self._covered if life[0] == sender]
             for life in lives[: max(0, len(lives) - LIVES_EACH_MAX + 1)]:
                 del self._covered[life]
@@ -154,7 +154,7 @@ class Opener(Guarded):
                 held[address.digest] = floor
         if held:
             self._covered[sender, incarnation] = held
-        if len(self._covered) > CHECKPOINTS_MAX:
+        if len(self._covered) > TALLIES_MAX:
             self._covered.popitem(last=False)
 
     def _was_covered(self, header: Header, address: Address) -> bool:

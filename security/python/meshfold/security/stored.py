@@ -1,6 +1,6 @@
-"""Stored frames: the address that they are bound to, and the checkpoints (SC1) that keep them readable.
+"""Stored frames: the address that they are bound to, and the attestations (SC1) that keep them readable.
 
-A checkpoint says: these entries were in the store while this producer owned this route. A voter signs it. Layout, in bytes:
+An attestation says: these entries were in the store while this producer owned this route. A voter signs it. Layout, in bytes:
 
 magic 'SC' | version 1 | cluster 16 | route digest 32 | producer_pub 32 | first_seq 8 | last_seq 8 | n 2 | n x SHA-256 32
 | voter_pub 32 | signature 64 over "MF1 stored" NUL and everything before it
@@ -20,10 +20,10 @@ from meshfold.core.errors import FrameRejected
 from meshfold.security.codec import Reader
 from meshfold.security.keys import NodeKeys, verify
 
-__all__ = ("DIGESTS_MAX", "StoreCheckpoint", "chunk_address", "stored_address")
+__all__ = ("DIGESTS_MAX", "Attestation", "chunk_address", "stored_address")
 
 DOMAIN: Final = b"MF1 stored"
-#: Entries in one checkpoint.
+#: Entries in one attestation.
 DIGESTS_MAX: Final = 1024
 ADDRESSES_CACHED: Final = 4096
 _HEAD: Final = struct.Struct(">2sB16s32s32sQQH")
@@ -56,7 +56,7 @@ def stored_address(address: Address) -> Address:
 
 
 @dataclass(frozen=True, slots=True)
-class StoreCheckpoint:
+class Attestation:
     """A voter's statement that entries were stored while their producer owned the route. `raw` is the signed record."""
 
     cluster: bytes
@@ -77,7 +77,7 @@ class StoreCheckpoint:
         producer_pub: bytes,
         entries: Sequence[tuple[int, bytes]],
     ) -> bytes:
-        """Sign a checkpoint as a voter, and return its record.
+        """Sign an attestation as a voter, and return its record.
 
         :param entries: (number in the store, SHA-256) of 1 to `DIGESTS_MAX` entries, in order
         """
@@ -88,7 +88,7 @@ class StoreCheckpoint:
         return body + keys.sign(DOMAIN, body)
 
     @classmethod
-    def parse(cls, raw: bytes) -> StoreCheckpoint:
+    def parse(cls, raw: bytes) -> Attestation:
         """Parse a record. Call `verify` to check its signature.
 
         :raises FrameRejected: if it is malformed
@@ -96,9 +96,9 @@ class StoreCheckpoint:
         reader = Reader(raw)
         magic, version, cluster, route, producer, first, last, count = reader.unpack(_HEAD.format)
         if magic != b"SC" or version != 1:
-            raise FrameRejected("magic" if magic != b"SC" else "version", "not a checkpoint")
+            raise FrameRejected("magic" if magic != b"SC" else "version", "not an attestation")
         if count > DIGESTS_MAX:
-            raise FrameRejected("limit", f"a checkpoint of more than {DIGESTS_MAX} entries")
+            raise FrameRejected("limit", f"an attestation of more than {DIGESTS_MAX} entries")
         digests = frozenset(reader.take(32) for _ in range(count))
         voter = reader.take(32)
         reader.take(64)
@@ -112,7 +112,7 @@ class StoreCheckpoint:
         :raises FrameRejected: with reason `route`, `member` or `sig`
         """
         if (self.cluster, self.route_digest, self.producer_pub) != (cluster, address.digest, producer_pub):
-            raise FrameRejected("route", "the checkpoint is about another route or producer")
+            raise FrameRejected("route", "the attestation is about another route or producer")
         if self.voter_pub not in voters:
-            raise FrameRejected("member", "the checkpoint is not from a voter")
+            raise FrameRejected("member", "the attestation is not from a voter")
         verify(self.voter_pub, DOMAIN, self.raw[:-64], self.raw[-64:])

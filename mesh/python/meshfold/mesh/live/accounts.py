@@ -16,12 +16,12 @@ from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.live.catch_up import Producer
 from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.send_queue import TAP_EVENTS_MAX
-from meshfold.mesh.protocol.records import Checkpoint
+from meshfold.mesh.protocol.records import Tally
 from meshfold.mesh.protocol.route_rows import FlowRow
 
 __all__ = ("Keyless", "LiveAccounts")
 
-#: Incarnations of one producer whose last checkpoint is kept.
+#: Incarnations of one producer whose last tally is kept.
 INCARNATIONS_MAX: Final = 64
 #: With more incarnations than this, those that have a successor are forgotten. An inlet refuses more than 256.
 TRACKED_MAX: Final = 192
@@ -30,7 +30,7 @@ TRACKED_MAX: Final = 192
 class Keyless(NamedTuple):
     """What is known about frames that came without their key."""
 
-    #: those whose last checkpoint covers frames that still wait
+    #: those whose last tally covers frames that still wait
     producers: Container[Producer]
     #: events whose key never arrived
     given_up: int
@@ -46,7 +46,7 @@ class LiveAccounts:
         self._inlet = inlet
         self.rate = RateMeter(clock.mono_ns())
         self.frames = 0
-        self._checkpoints: dict[Producer, Checkpoint] = {}
+        self._tallies: dict[Producer, Tally] = {}
         self._unknown_tails: dict[Producer, int] = {}
         #: the first events of producers that began while this bridge was reading, as far as they never arrived
         self._lost_heads: dict[Producer, int] = {}
@@ -56,9 +56,9 @@ class LiveAccounts:
         self._former_delivered = 0
         self._former_dropped: Counter[str] = Counter()
 
-    def newest_checkpoint(self, producer: Producer) -> Checkpoint | None:
-        """The last checkpoint of an incarnation, if it is kept."""
-        return self._checkpoints.get(producer)
+    def newest_tally(self, producer: Producer) -> Tally | None:
+        """The last tally of an incarnation, if it is kept."""
+        return self._tallies.get(producer)
 
     def lost_head(self, producer: Producer, events: int) -> None:
         """Count the first events of an incarnation that never arrived. Only the first call counts."""
@@ -69,8 +69,8 @@ class LiveAccounts:
         self._refetched[producer] += events
 
     def crashed(self, producer: Producer) -> None:
-        """Note that an incarnation may have sent more than its last checkpoint says."""
-        if producer in self._checkpoints:
+        """Note that an incarnation may have sent more than its last tally says."""
+        if producer in self._tallies:
             self._unknown_tails.setdefault(producer, TAP_EVENTS_MAX)
 
     def totals(self) -> tuple[int, dict[str, int]]:
@@ -106,39 +106,39 @@ class LiveAccounts:
             del self._refetched[producer]
             forget_producer(self._graph, self._route, *producer)
 
-    def keep(self, producer: Producer, checkpoint: Checkpoint) -> None:
-        """Keep the newest checkpoint of each of the last incarnations of a producer."""
-        if producer not in self._checkpoints:
-            known = [earlier for earlier in self._checkpoints if earlier.tag == producer.tag]
+    def keep(self, producer: Producer, tally: Tally) -> None:
+        """Keep the newest tally of each of the last incarnations of a producer."""
+        if producer not in self._tallies:
+            known = [earlier for earlier in self._tallies if earlier.tag == producer.tag]
             for earlier in known[: max(0, len(known) + 1 - INCARNATIONS_MAX)]:
-                del self._checkpoints[earlier]
+                del self._tallies[earlier]
                 self._unknown_tails.pop(earlier, None)
-        self._checkpoints[producer] = checkpoint
-        # If it was only silent, its checkpoint tells how much it sent.
+        self._tallies[producer] = tally
+        # If it was only silent, its tally tells how much it sent.
         self._unknown_tails.pop(producer, None)
 
     def _row(
         self, reader: str, producer: Producer, counters: Any, last_seq: int, keyless: Keyless
     ) -> FlowRow:
-        checkpoint = self._checkpoints.get(producer)
+        tally = self._tallies.get(producer)
         lost = dict(counters.dropped)
         head = self._lost_heads.get(producer, 0)
         lost["link_loss"] = lost.get("link_loss", 0) + head
         offered = counters.offered
         pending = counters.pending
         published = counters.offered
-        if checkpoint is not None and checkpoint.first_seq:
+        if tally is not None and tally.first_seq:
             attach = self._inlet.attach_seq(*producer)
             have = last_seq - attach + 1
-            proven = checkpoint.first_seq + checkpoint.offered - attach
-            # The checkpoint may be older than the last frames, whose events were published, too.
-            published = max(checkpoint.published, last_seq)
+            proven = tally.first_seq + tally.offered - attach
+            # The tally may be older than the last frames, whose events were published, too.
+            published = max(tally.published, last_seq)
             # The newer of the two views counts. Events that were pending at the producer may have arrived since. If more than
             # those are missing, the rest is unexplained.
             offered = max(proven, have)
-            waiting = max(0, checkpoint.sent_seq - last_seq) if producer in keyless.producers else 0
-            pending = min(checkpoint.pending + waiting, offered - have)
-            lost = _with_reasons(lost, checkpoint.dropped, unseen=offered - have - pending)
+            waiting = max(0, tally.sent_seq - last_seq) if producer in keyless.producers else 0
+            pending = min(tally.pending + waiting, offered - have)
+            lost = _with_reasons(lost, tally.dropped, unseen=offered - have - pending)
         offered += head
         unknown = min(lost.get("link_loss", 0), keyless.given_up)
         if unknown:

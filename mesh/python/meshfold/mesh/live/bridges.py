@@ -15,7 +15,7 @@ from meshfold.mesh.live.rate import RateMeter
 from meshfold.mesh.live.sent_frames import SentFrames
 from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX
-from meshfold.mesh.protocol.records import Checkpoint, Difference
+from meshfold.mesh.protocol.records import Difference, Tally
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.mesh.rpc.write_server import WriteServer
 
@@ -68,19 +68,19 @@ class _Table(dict[str, B]):
 class _Heard(NamedTuple):
     """The last heartbeat of a producer."""
 
-    checkpoints: list[Checkpoint]
+    tallies: list[Tally]
     #: those of routes that are read here, and are not quiet
-    active: list[Checkpoint]
+    active: list[Tally]
     #: of the table of bridges
     revision: int
     beats: int
 
-    def due(self, checkpoints: list[Checkpoint], difference: Difference | None) -> list[Checkpoint]:
-        """Those checkpoints of the next heartbeat that may have changed, or whose routes are not quiet."""
-        if checkpoints is self.checkpoints:
+    def due(self, tallies: list[Tally], difference: Difference | None) -> list[Tally]:
+        """Those tallies of the next heartbeat that may have changed, or whose routes are not quiet."""
+        if tallies is self.tallies:
             return self.active
-        if difference is None or difference.gone or difference.before.routes is not self.checkpoints:
-            return checkpoints
+        if difference is None or difference.gone or difference.before.routes is not self.tallies:
+            return tallies
         return list({route.address: route for route in (*self.active, *difference.routes)}.values())
 
 
@@ -103,9 +103,9 @@ class Bridges:
         #: the last frames of the outgoing bridges
         self.sent = SentFrames()
         self.activity = Activity()
-        #: the newest checkpoint of each outgoing bridge, by address and as a list
-        self._checkpoints: dict[str, Checkpoint] = {}
-        self._checkpoint_list: list[Checkpoint] = []
+        #: the newest tally of each outgoing bridge, by address and as a list
+        self._tallies: dict[str, Tally] = {}
+        self._tally_list: list[Tally] = []
         #: what `reads` returned last, and whether that may be wrong by now
         self._uses: list[str] = []
         self._uses_changed = False
@@ -184,7 +184,7 @@ class Bridges:
     def _live_uses(self) -> list[str]:
         return [bridge.use for bridge in self.incoming.values() if bridge.state not in ("closed", "failed")]
 
-    def checkpoints(self) -> list[Checkpoint]:
+    def tallies(self) -> list[Tally]:
         """The counters of all shared routes. It is the same list for as long as they stay the same; do not change it."""
         changed = self.activity.changed
         differs = False
@@ -194,16 +194,16 @@ class Bridges:
             bridge = self.outgoing.get(address)
             if bridge is None:
                 continue
-            checkpoint = bridge.checkpoint()
-            if checkpoint.pending:
+            tally = bridge.tally()
+            if tally.pending:
                 # A tap that is not empty does not report further events.
                 changed.add(address)
-            if checkpoint != self._checkpoints.get(address):
-                self._checkpoints[address] = checkpoint
+            if tally != self._tallies.get(address):
+                self._tallies[address] = tally
                 differs = True
         if differs:
-            self._checkpoint_list = list(self._checkpoints.values())
-        return self._checkpoint_list
+            self._tally_list = list(self._tallies.values())
+        return self._tally_list
 
     def heartbeat_sent(self) -> None:
         """Note that we sent a heartbeat, which readers have to answer with their credit."""
@@ -211,23 +211,23 @@ class Bridges:
             if (bridge := self.outgoing.get(address)) is not None:
                 bridge.heartbeat_sent()
 
-    def on_checkpoints(
-        self, producer: Producer, checkpoints: list[Checkpoint], difference: Difference | None = None
+    def on_tallies(
+        self, producer: Producer, tallies: list[Tally], difference: Difference | None = None
     ) -> None:
-        """Pass the checkpoints of a heartbeat to their bridges. Quiet ones that have not changed get one in `QUIET_BEATS`."""
-        if not checkpoints or not self.incoming:
+        """Pass the tallies of a heartbeat to their bridges. Quiet ones that have not changed get one in `QUIET_BEATS`."""
+        if not tallies or not self.incoming:
             return
         last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
         revision = self.incoming.revision
         look = not last.beats % QUIET_BEATS
-        due = checkpoints if look or last.revision != revision else last.due(checkpoints, difference)
+        due = tallies if look or last.revision != revision else last.due(tallies, difference)
         active = [
-            checkpoint
-            for checkpoint in due
-            if (bridge := self.incoming.get(checkpoint.address)) is not None
-            and not bridge.on_checkpoint(producer, checkpoint, look=look)
+            tally
+            for tally in due
+            if (bridge := self.incoming.get(tally.address)) is not None
+            and not bridge.on_tally(producer, tally, look=look)
         ]
-        self._heard[producer.tag] = _Heard(checkpoints, active, revision, last.beats + 1)
+        self._heard[producer.tag] = _Heard(tallies, active, revision, last.beats + 1)
 
     def wake(self) -> None:
         """Send what waits, because keys or policy have changed."""

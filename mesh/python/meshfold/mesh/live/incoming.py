@@ -1,7 +1,7 @@
 """`IncomingBridge`: reads a route of another node into the local graph.
 
 A frame passes the `FrameGate`, is put in order with the retained values by `CatchUp`, and enters the graph through the `Feed`.
-This file connects them, and applies the checkpoints of producers: a gap in the numbers is counted as lost events.
+This file connects them, and applies the tallies of producers: a gap in the numbers is counted as lost events.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from meshfold.mesh.member.route_claims import RouteUse
 from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.records import Checkpoint, Credit, encode
+from meshfold.mesh.protocol.records import Credit, Tally, encode
 from meshfold.mesh.protocol.route_rows import FlowRow
 from meshfold.security import Opened
 
@@ -81,10 +81,10 @@ class IncomingBridge(Bridge):
         self._on_end = on_end
         self._subscription: Subscribed | None = None
         self._subscribed_ms = 0
-        #: producers whose checkpoint covers frames that wait for their key
+        #: producers whose tally covers frames that wait for their key
         self._recounts: dict[Producer, asyncio.TimerHandle] = {}
-        #: the checkpoint that was applied last, while applying it again would change nothing
-        self._settled: Checkpoint | None = None
+        #: the tally that was applied last, while applying it again would change nothing
+        self._settled: Tally | None = None
         #: how often it came again
         self._unchanged = 0
         self._pause = Pause()
@@ -206,60 +206,60 @@ class IncomingBridge(Bridge):
             producer, retained, next_seq, taints, follows=self._catch_up.follows(producer)
         )
 
-    def on_checkpoint(self, producer: Producer, checkpoint: Checkpoint, *, look: bool) -> bool:
-        """Apply a producer's checkpoint: events that it sent and this node does not have are lost.
+    def on_tally(self, producer: Producer, tally: Tally, *, look: bool) -> bool:
+        """Apply a producer's tally: events that it sent and this node does not have are lost.
 
-        Frames that were sent before the checkpoint arrive before it, so this also detects a loss at the end. It is applied
-        after the frames that have arrived. Return whether the route is quiet: the same checkpoint then changes nothing without `look`.
+        Frames that were sent before the tally arrive before it, so this also detects a loss at the end. It is applied
+        after the frames that have arrived. Return whether the route is quiet: the same tally then changes nothing without `look`.
 
         :param look: whether a quiet route looks for a local reader that limits producers
         """
-        if checkpoint is self._settled:
+        if tally is self._settled:
             self._unchanged += 1
             if (look or self._unchanged < QUIET_BEATS) and self._credit.heartbeat(*producer):
                 self._unchanged = 0
             return self._unchanged >= QUIET_BEATS
         if self._pause.is_on:
-            self._pause.keep(partial(self._apply, producer, checkpoint), 0)
+            self._pause.keep(partial(self._apply, producer, tally), 0)
         elif self._subscription is not None:
-            self._subscription.behind(lambda: self._apply(producer, checkpoint))
+            self._subscription.behind(lambda: self._apply(producer, tally))
         else:
-            self._apply(producer, checkpoint)
+            self._apply(producer, tally)
         return False
 
-    def _apply(self, producer: Producer, checkpoint: Checkpoint) -> None:
-        if self._state == "starting" and not self._feed.reads(checkpoint.schema_id):
+    def _apply(self, producer: Producer, tally: Tally) -> None:
+        if self._state == "starting" and not self._feed.reads(tally.schema_id):
             self._fail(
                 SchemaMismatch(
                     f"{self.route.text} is shared with another schema than the one declared here",
                     fix="declare the route with the producer's schema (`meshfold route show` prints it), or accept it",
                     route=self.route.text,
                     expected=self.route.schema.name,
-                    found=checkpoint.schema_name,
+                    found=tally.schema_name,
                 )
             )
             return
-        self._accounts.keep(producer, checkpoint)
+        self._accounts.keep(producer, tally)
         self._catch_up.heartbeat(producer)
         self._count_lost(producer)
         self._credit.heartbeat(*producer)
         self._check_ready(producer)
         complete = self._catch_up.complete(producer) and producer not in self._recounts
         settled = self._state == "ready" and complete and not self.inlet.held
-        self._settled = checkpoint if settled else None
+        self._settled = tally if settled else None
         self._unchanged = 0
 
     def _count_lost(self, producer: Producer) -> None:
         """Count the events that a producer has sent, and that are neither here nor wait for their key."""
         if (timer := self._recounts.pop(producer, None)) is not None:
             timer.cancel()
-        checkpoint = self._accounts.newest_checkpoint(producer)
-        if checkpoint is None or not self._catch_up.follows(producer) or self._state == "closed":
+        tally = self._accounts.newest_tally(producer)
+        if tally is None or not self._catch_up.follows(producer) or self._state == "closed":
             return
-        last_seq = checkpoint.sent_seq
+        last_seq = tally.sent_seq
         if (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
             last_seq = min(last_seq, waiting_seq - 1)
-            # This checkpoint may be the last.
+            # This tally may be the last.
             self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
         if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):
             self._catch_up.lost(producer, last_seq - lost)
@@ -269,7 +269,7 @@ class IncomingBridge(Bridge):
         self._on_end()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation has ended. After an unclean stop it may have sent more than its last checkpoint says."""
+        """Note that an incarnation has ended. After an unclean stop it may have sent more than its last tally says."""
         producer = Producer(tag, incarnation)
         self._settled = None
         self._catch_up.ended(producer)

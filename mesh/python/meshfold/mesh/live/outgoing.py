@@ -30,7 +30,7 @@ from meshfold.mesh.member.sealing import Sealing
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.protocol.live import Beginning
-from meshfold.mesh.protocol.records import Checkpoint
+from meshfold.mesh.protocol.records import Tally
 from meshfold.mesh.rpc.write_server import WriteServer
 
 __all__ = ("OutgoingBridge",)
@@ -276,9 +276,9 @@ class OutgoingBridge(Bridge):
         if self._credited and self._credit is not None and not self._held:
             self._credit.heartbeat_sent()
 
-    def checkpoint(self) -> Checkpoint:
+    def tally(self) -> Tally:
         """The counters for a heartbeat."""
-        return self._queue.checkpoint(*self._writer.standing(), held=self._held)
+        return self._queue.tally(*self._writer.standing(), held=self._held)
 
     @property
     def counters(self) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from meshfold.core import EdgeCounters, Graph, Route
 from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh.base.clocks import HybridClock
 from meshfold.mesh.protocol.live import Beginning
-from meshfold.mesh.protocol.records import SHORT_TEXT_MAX, Checkpoint
+from meshfold.mesh.protocol.records import SHORT_TEXT_MAX, Tally
 
 __all__ = ("TAP_EVENTS_MAX", "SendQueue")
 
@@ -83,11 +83,11 @@ class SendQueue:
         waits = self.tap.pending and not self.limited
         return (self._clock.mono_ns() - self._progress_ns) / 1e9 if waits else 0.0
 
-    def checkpoint(self, generation: int, frame_ctr: int, *, held: bool) -> Checkpoint:
+    def tally(self, generation: int, frame_ctr: int, *, held: bool) -> Tally:
         """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
         published = self._graph.flow.published(self._route)
         counters = self.counters()
-        return Checkpoint(
+        return Tally(
             address=self._route.addr.text,
             schema_id=self._route.schema.id,
             schema_name=self._route.schema.name[:SHORT_TEXT_MAX],

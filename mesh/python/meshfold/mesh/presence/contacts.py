@@ -19,7 +19,7 @@ from meshfold.mesh.member.authorization import grants_about
 from meshfold.mesh.member.route_claims import RouteUse, parse_address
 from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
-from meshfold.mesh.protocol.records import Checkpoint, Heartbeat
+from meshfold.mesh.protocol.records import Heartbeat, Tally
 from meshfold.mesh.protocol.subjects import Subjects
 
 __all__ = ("Addressed", "Contacts")
@@ -44,7 +44,7 @@ class _Part(NamedTuple):
 
     #: where their routes are in the whole heartbeat
     places: list[int]
-    routes: list[Checkpoint]
+    routes: list[Tally]
     reads: list[str]
     grants: list[bytes]
     heard: dict[str, bytes]
@@ -61,7 +61,7 @@ class Contacts:
         self._bridges = bridges
         self.audience = Audience(trust.directory, me.clock)
         #: the routes of our last heartbeat, and their addresses
-        self._routes: list[Checkpoint] = []
+        self._routes: list[Tally] = []
         self._addresses: list[str] = []
         #: recipients of the last heartbeat
         self._addressed: set[bytes] = set()
@@ -154,7 +154,7 @@ class Contacts:
             heard = self._trust.directory.heard_incarnations(some)
             yield _Part(places, cut.routes, cut.reads, cut.grants, heard, subjects)
 
-    def _cut(self, heartbeat: Heartbeat, routes: list[Checkpoint], reads: list[str]) -> Heartbeat:
+    def _cut(self, heartbeat: Heartbeat, routes: list[Tally], reads: list[str]) -> Heartbeat:
         """The heartbeat with these routes and uses only, and the grants for them."""
         addresses = [parse_address(one.address) for one in routes]
         addresses += [parse_address(RouteUse.parse(text).address) for text in reads]

@@ -29,7 +29,7 @@ from meshfold.mesh.member.this_node import ThisNode
 from meshfold.mesh.member.trust import MeshTrust
 from meshfold.mesh.presence.heartbeat_stream import PULSE, RESYNC, StreamReader
 from meshfold.mesh.presence.heartbeats import Heartbeats
-from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Checkpoint, Difference, Heartbeat, decode
+from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Difference, Heartbeat, Tally, decode
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.security import Header, Identity, Opener, StartRecord
 from meshfold.security.allowance import Allowance
@@ -206,7 +206,7 @@ class HeartbeatReceiver:
             self._echo_ns = mono_ms * 1_000_000
             return
         if self._is_still_entitled(followed, difference, mono_ms):
-            self._opener.checkpoint(sender.tag, incarnation, _floors(difference.routes))
+            self._opener.note_tallies(sender.tag, incarnation, _floors(difference.routes))
             if self._uses_ours(difference.reads):
                 self._heartbeats.beat_soon()
             self._take(sender, incarnation, heartbeat, difference)
@@ -300,7 +300,7 @@ class HeartbeatReceiver:
         last = directory.last(sender.tag)
         if directory.heard(sender.tag, incarnation, heartbeat, difference) and former is not None:
             self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
-        self._bridges.on_checkpoints(Producer(sender.tag, incarnation), heartbeat.routes, difference)
+        self._bridges.on_tallies(Producer(sender.tag, incarnation), heartbeat.routes, difference)
         if heartbeat.closing:
             self._bridges.producer_ended(sender.tag, incarnation, clean=True)
 
@@ -339,7 +339,7 @@ class HeartbeatReceiver:
         if heartbeat.wrap:
             self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
         floors = _floors(heartbeat.routes)
-        opener.checkpoint(sender.tag, incarnation, floors)
+        opener.note_tallies(sender.tag, incarnation, floors)
         hears_us = heartbeat.heard.get(me.identity.tag.hex()) == me.graph.incarnation
         if hears_us and opener.replay.guarded:
             opener.replay.prove(
@@ -367,7 +367,7 @@ class HeartbeatReceiver:
                 self._bridges.producer_ended(tag, incarnation, clean=False)
 
 
-def _floors(routes: list[Checkpoint]) -> dict[Address, tuple[int, int]]:
+def _floors(routes: list[Tally]) -> dict[Address, tuple[int, int]]:
     """The frame counters of the routes on which something was sent."""
     sent = (route for route in routes if route.generation or route.frame_ctr)
     return {parse_address(route.address): (route.generation, route.frame_ctr) for route in sent}

@@ -20,7 +20,7 @@ from msgspec import structs
 
 from meshfold.core.errors import FrameRejected
 from meshfold.mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX, pages
-from meshfold.mesh.protocol.records import Checkpoint, Difference, Heartbeat
+from meshfold.mesh.protocol.records import Difference, Heartbeat, Tally
 from meshfold.security import CLOCK_MS_MAX
 from meshfold.security.hash_chain import HashChain, steps_between
 
@@ -109,7 +109,7 @@ def _continuing(heartbeat: Heartbeat, base: bytes) -> Heartbeat:
 
 def _changes(last: Heartbeat, now: Heartbeat, base: bytes) -> Heartbeat:
     """The changes between two heartbeats."""
-    routes: list[Checkpoint] = []
+    routes: list[Tally] = []
     reads: list[str] = []
     gone: list[str] = []
     if last.routes is not now.routes:
@@ -127,7 +127,7 @@ def _changes(last: Heartbeat, now: Heartbeat, base: bytes) -> Heartbeat:
 class _Collected:
     """What the messages since the last complete heartbeat have changed. The dicts of None are ordered sets."""
 
-    routes: dict[str, Checkpoint] = field(default_factory=dict[str, Checkpoint])
+    routes: dict[str, Tally] = field(default_factory=dict[str, Tally])
     shared: dict[str, None] = field(default_factory=dict[str, None])
     reads: dict[str, None] = field(default_factory=dict[str, None])
     gone: dict[str, None] = field(default_factory=dict[str, None])
@@ -155,7 +155,7 @@ class StreamReader:
         self.heartbeat = structs.replace(first, routes=[], reads=[], gone=[], more=False)
         #: how it differs from the one before; None while messages of the next one are missing
         self.difference: Difference | None = None
-        self._routes: dict[str, Checkpoint] = {}
+        self._routes: dict[str, Tally] = {}
         self._reads: dict[str, None] = {}
         self._collected = _Collected()
         self._anchor = first.base

@@ -155,7 +155,7 @@ class Heartbeats:
             pid=os.getpid(),
             counter=counter,
             heard={},
-            routes=self._bridges.checkpoints(),
+            routes=self._bridges.tallies(),
             reads=self._bridges.reads(),
             groups=self._groups(),
             start=me.start_record.raw if me.start_record is not None else b"",

@@ -19,11 +19,11 @@ __all__ = (
     "SHORT_TEXT_MAX",
     "VALUE_BYTES_MAX",
     "Answer",
-    "Checkpoint",
     "Credit",
     "Difference",
     "Heartbeat",
     "Query",
+    "Tally",
     "Write",
     "convert",
     "decode",
@@ -50,7 +50,7 @@ _EMPTY: Final = msgspec.Raw(b"{}")
 _ShortText = Annotated[str, msgspec.Meta(max_length=SHORT_TEXT_MAX)]
 
 
-class Checkpoint(msgspec.Struct, array_like=True, frozen=True):
+class Tally(msgspec.Struct, array_like=True, frozen=True):
     """The counters of a shared route at its producer. Ignored unless its sender owns the route."""
 
     address: RouteName
@@ -85,7 +85,7 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     counter: int
     #: incarnations that the sender has heard, by hex tag; a recipient that finds its own knows that it is heard
     heard: dict[str, bytes]
-    routes: Page[Checkpoint]
+    routes: Page[Tally]
     #: routes that it uses, as `FORM ADDRESS`: `m` metadata, `d` whole events, `w` write requests
     reads: Page[RouteName]
     groups: list[GroupRow] = []
@@ -113,8 +113,8 @@ class Difference(NamedTuple):
     """How a heartbeat differs from the one before. With it, a recipient need not look at the other routes."""
 
     before: Heartbeat
-    #: the checkpoints that are new or have changed
-    routes: list[Checkpoint]
+    #: the tallies that are new or have changed
+    routes: list[Tally]
     #: the addresses and the uses that are new
     shared: list[str]
     reads: list[str]

@@ -211,7 +211,7 @@ class Following(Record, frozen=True):
 
 
 class Prove(Record, frozen=True):
-    """The query `durable_prove`: the checkpoint of the entry `seq`, searched after the message `after`."""
+    """The query `durable_prove`: the attestation of the entry `seq`, searched after the message `after`."""
 
     route: str
     producer: _Tag
@@ -227,7 +227,7 @@ class Proof(Record, frozen=True):
 
     result: Literal["found", "none", "pending", "more", "expired"]
     writer: Writer | None = None
-    checkpoint: bytes = b""
+    attestation: bytes = b""
     after: int = 0
 
 

@@ -5,7 +5,7 @@
 | `d` | frames of a route | `h` | heartbeats |
 | `m` | metadata of a route | `q` | queries |
 | `c` | credit for a route | `k` | key packets |
-| `s` | stored entries of a route | `sc` | their checkpoints |
+| `s` | stored entries of a route | `sc` | their attestations |
 | `w` | write requests for a route | `p` | policy |
 | `r` | Raft messages of the voters | `e` | join requests |
 | `v` | the voter list | `sp` | stored chunks of lazy payloads |
@@ -57,8 +57,8 @@ class Subjects:
         """The messages of a route from all sites."""
         return f"{self.root}.{frame_class}.*.{address.text}"
 
-    def checkpoints(self, writer: bytes, address: Address) -> str:
-        """The checkpoints of the entries that one node has stored of a route."""
+    def attestations(self, writer: bytes, address: Address) -> str:
+        """The attestations of the entries that one node has stored of a route."""
         return f"{self.root}.sc.{writer.hex()}.{address.text}"
 
     def chunk(self, name: bytes, address: Address) -> str:

@@ -126,25 +126,25 @@ class Endpoint:
         if isinstance(message, Data):
             self._receiver.take(message, now.wall_ms)
         elif isinstance(message, Signed):
-            self._take_checkpoint(message.statement, now)
+            self._take_statement(message.statement, now)
         elif isinstance(message, Ask | Answer):
             self.queries.append(message)
         elif not isinstance(message, Ping):
-            raise FrameRejected("unsigned", "a checkpoint without a signature")
+            raise FrameRejected("unsigned", "a statement without a signature")
         elif not message.answer:
             self._send(Ping(answer=True))
 
-    def _take_checkpoint(self, statement: bytes, now: Now) -> None:
+    def _take_statement(self, statement: bytes, now: Now) -> None:
         assert self._tunnel.peer is not None
-        checkpoint = decode(check_statement(self._tunnel.id, self._tunnel.peer, statement))
-        if isinstance(checkpoint, Offer):
-            self._sign(self._receiver.answer(checkpoint, statement, now.wall_ms))
-        elif isinstance(checkpoint, Receipt):
+        message = decode(check_statement(self._tunnel.id, self._tunnel.peer, statement))
+        if isinstance(message, Offer):
+            self._sign(self._receiver.answer(message, statement, now.wall_ms))
+        elif isinstance(message, Receipt):
             for sender in self._senders.values():
-                if sender.lane.id == checkpoint.lane:
-                    sender.take(checkpoint, statement, now.wall_ms)
+                if sender.lane.id == message.lane:
+                    sender.take(message, statement, now.wall_ms)
         else:
-            raise FrameRejected("kind", "a statement that is not a checkpoint")
+            raise FrameRejected("kind", "a statement that is neither an offer nor a receipt")
 
     def post(self, message: Ask | Answer, now: Now) -> bool:
         """Send a query or an answer with the next `poll`. Return False if the other end is away or the budget is spent."""
@@ -239,9 +239,9 @@ class Endpoint:
                 turns.append(sender)
                 self._senders[sender.lane.route] = self._senders.pop(sender.lane.route)
 
-    def _sign(self, checkpoint: Offer | Receipt | None) -> None:
-        if checkpoint is not None:
-            self._send(Signed(self._tunnel.sign(encode(checkpoint))))
+    def _sign(self, message: Offer | Receipt | None) -> None:
+        if message is not None:
+            self._send(Signed(self._tunnel.sign(encode(message))))
 
     def _send(self, message: Message) -> int:
         return self._emit(self._tunnel.seal(encode(Packet(message, self._behind))))

@@ -108,7 +108,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """The sender's checkpoint: it has the parcels after `floor`, up to `head`."""
+    """The sender's statement: it has the parcels after `floor`, up to `head`."""
 
     lane: _LaneId
     #: rises with each offer of this route in one run
@@ -123,7 +123,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The receiver's checkpoint, in answer to an offer: all up to `head` reached its disk, but for `missed` events."""
+    """The receiver's statement, in answer to an offer: all up to `head` reached its disk, but for `missed` events."""
 
     lane: _LaneId
     serial: _Number

@@ -168,7 +168,7 @@ def _progress(site: str, journal: Journal, lane: Lane, now_ms: int) -> LaneRow:
 
 
 def verify(folder: LinkFolder) -> LinkVerdict:
-    """Hash the journal's frames again, and compare them with the last checkpoints that the other site signed. Raises as `status`."""
+    """Hash the journal's frames again, and compare them with the last statements that the other site signed. Raises as `status`."""
     settings = folder.read()
     with open_journal(folder.journal) as journal:
         routes = [_compare(settings, journal, lane) for lane in journal.lanes]

@@ -78,7 +78,7 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keep_s: float = 30 * 86_400
     #: the space of each route in the journal, and of each arriving route at the broker
     keep_bytes: int = SIZE_BYTES
-    #: the time between two checkpoints
+    #: the time between two statements
     interval_s: float = 1.0
     #: the routes whose newest events are sent first, and those whose metadata is sent ahead of the payloads
     newest_first: tuple[str, ...] = ()

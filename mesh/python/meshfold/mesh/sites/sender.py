@@ -71,7 +71,7 @@ class Sender:
         return sum(flight.size_bytes for flight in self._flights.values())
 
     def offer(self, wall_ms: int, mono_ms: int, interval_ms: int) -> Offer | None:
-        """Return a checkpoint if one is due. A lane that has delivered everything sends none."""
+        """Return an offer if one is due. A lane that has delivered everything sends none."""
         lane = self.lane
         if self._open and lane.theirs == lane.head:
             return None

@@ -1,6 +1,6 @@
 """`Outbox`: the sealed batches of one route at their producer.
 
-A row is written to the disk, sent, and confirmed by a checkpoint. Only then may it be evicted. It stays as long as the route's
+A row is written to the disk, sent, and confirmed by an attestation. Only then may it be evicted. It stays as long as the route's
 retention and the outbox's size allow, so that a broker which loses data can be refilled.
 """
 

@@ -1,6 +1,6 @@
 """`Proofs`: decides whether the writer of a stored entry was entitled to store it.
 
-It was if it owns the route now, or if a voter's checkpoint names the entry. A voter finds the checkpoint and checks its signature,
+It was if it owns the route now, or if a voter's attestation names the entry. A voter finds the attestation and checks its signature,
 because the voters know who was a voter when.
 """
 
@@ -21,14 +21,14 @@ from meshfold.mesh.protocol.store import DURABLE_PROVE, DURABLE_STATE, AskState,
 from meshfold.mesh.rpc.voter_client import VoterClient
 from meshfold.mesh.store.entry_reader import Delivery
 from meshfold.security import Grant, GrantBook, Identity
-from meshfold.security.stored import StoreCheckpoint
+from meshfold.security.stored import Attestation
 
 __all__ = ("Proofs", "learn_writer")
 
-#: Seconds between two queries for a checkpoint that is not there yet.
+#: Seconds between two queries for an attestation that is not there yet.
 PENDING_S: Final = 0.25
 WRITERS_MAX: Final = 4096
-CHECKPOINTS_MAX: Final = 256
+ATTESTATIONS_MAX: Final = 256
 
 
 def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writer: Writer) -> Identity:
@@ -43,7 +43,7 @@ def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writ
 
 
 class Proofs:
-    """The writers that this node knows, and the last checkpoint that it needed of each."""
+    """The writers that this node knows, and the last attestation that it needed of each."""
 
     def __init__(
         self, clock: HybridClock, directory: Directory, book: GrantBook, voters: VoterClient
@@ -53,7 +53,7 @@ class Proofs:
         self._book = book
         self._voters = voters
         self._writers: OrderedDict[bytes, Identity] = OrderedDict()
-        self._checkpoints: OrderedDict[tuple[str, bytes], StoreCheckpoint] = OrderedDict()
+        self._attestations: OrderedDict[tuple[str, bytes], Attestation] = OrderedDict()
 
     def learn(self, writer: Writer) -> None:
         """Remember a writer that a voter named."""
@@ -63,7 +63,7 @@ class Proofs:
             self._writers.popitem(last=False)
 
     async def search(self, address: Address, writer: bytes, seq: int) -> Proof:
-        """Ask the voters for the checkpoint of an entry. Raises as `VoterClient.ask`."""
+        """Ask the voters for the attestation of an entry. Raises as `VoterClient.ask`."""
         proof = Proof("more", after=seq)
         while proof.result == "more":
             proof = await self._voters.ask(DURABLE_PROVE, Prove(address.text, writer, seq, proof.after))
@@ -76,12 +76,12 @@ class Proofs:
         with contextlib.suppress(MeshfoldError):
             await self._voters.ask_once(DURABLE_STATE, AskState(address, gap_after=after_seq), PENDING_S)
 
-    async def checkpoint(self, address: Address, writer: bytes, entry: Delivery) -> StoreCheckpoint | None:
-        """Return the checkpoint that names an entry, or None if there will be none. Waits for the voters.
+    async def attestation(self, address: Address, writer: bytes, entry: Delivery) -> Attestation | None:
+        """Return the attestation that names an entry, or None if there will be none. Waits for the voters.
 
         :raises GrantDenied: if this node may not read the route
         """
-        return await self._checkpoint(address, writer, entry, unless_owner=False)
+        return await self._attestation(address, writer, entry, unless_owner=False)
 
     async def writer(self, address: Address, tag: bytes, entry: Delivery) -> Identity:
         """Return the identity of the node that an entry names as its writer. Waits for the voters if it needs them.
@@ -90,7 +90,7 @@ class Proofs:
         :raises GrantDenied: if this node may not read the route
         """
         if not self._owns(address, tag):
-            found = await self._checkpoint(address, tag, entry, unless_owner=True)
+            found = await self._attestation(address, tag, entry, unless_owner=True)
             if found is None and not self._owns(address, tag):
                 raise FrameRejected(
                     "role", f"{tag.hex()} did not own {address.short} when the entry was stored"
@@ -102,11 +102,11 @@ class Proofs:
             self._writers[tag] = known
         return tag in self._writers and self._book.probe(tag, Action.OWN, address).allowed
 
-    async def _checkpoint(
+    async def _attestation(
         self, address: Address, tag: bytes, entry: Delivery, *, unless_owner: bool
-    ) -> StoreCheckpoint | None:
+    ) -> Attestation | None:
         digest = hashlib.sha256(entry.data).digest()
-        known = self._checkpoints.get((address.text, tag))
+        known = self._attestations.get((address.text, tag))
         if known is not None and digest in known.digests and tag in self._writers:
             return known
         while (proof := await self._try_search(address, tag, entry.seq)).result == "pending":
@@ -115,9 +115,9 @@ class Proofs:
             await asyncio.sleep(PENDING_S)
         if proof.result != "found":
             return None
-        found = self._checkpoints[address.text, tag] = StoreCheckpoint.parse(proof.checkpoint)
-        if len(self._checkpoints) > CHECKPOINTS_MAX:
-            self._checkpoints.popitem(last=False)
+        found = self._attestations[address.text, tag] = Attestation.parse(proof.attestation)
+        if len(self._attestations) > ATTESTATIONS_MAX:
+            self._attestations.popitem(last=False)
         return found if digest in found.digests else None
 
     async def _try_search(self, address: Address, tag: bytes, seq: int) -> Proof:

@@ -20,7 +20,7 @@ from meshfold.mesh.store.log import DurableLog
 from meshfold.mesh.store.outbox import Outbox, Receipt
 from meshfold.mesh.store.position import Position
 from meshfold.mesh.store.row_log import Row
-from meshfold.security.stored import StoreCheckpoint
+from meshfold.security.stored import Attestation
 
 __all__ = ("Sender",)
 
@@ -155,7 +155,7 @@ class Sender:
         return stored
 
     async def _refill(self, declared: Declared) -> None:
-        """Store the confirmed rows that the stream does not have. They then need a checkpoint again."""
+        """Store the confirmed rows that the stream does not have. They then need an attestation again."""
         outbox = self._outbox
         after = 0
         await outbox.until(lambda: outbox.written >= outbox.confirmed)
@@ -198,7 +198,7 @@ class Sender:
         return missing
 
     async def confirm(self) -> None:
-        """Look for checkpoints of the rows that were sent, and for a new generation. Raises as `VoterClient.ask`."""
+        """Look for attestations of the rows that were sent, and for a new generation. Raises as `VoterClient.ask`."""
         outbox = self._outbox
         receipts = self._outbox.receipts
         if outbox.declared is None or self._must_verify():
@@ -219,7 +219,7 @@ class Sender:
             if self._must_verify() or not receipts or receipts[0] is not oldest or proof.result == "pending":
                 break
             digests = (
-                StoreCheckpoint.parse(proof.checkpoint).digests
+                Attestation.parse(proof.attestation).digests
                 if proof.result == "found"
                 else frozenset[bytes]()
             )

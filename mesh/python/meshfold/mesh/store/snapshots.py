@@ -96,7 +96,7 @@ class Snapshots:
         return self._last[1] if self._last[0] == (stamp, parts) else 0
 
     async def write_if_due(self) -> None:
-        """Write a snapshot. When a checkpoint confirms it, remove what it replaces from the store and the outbox.
+        """Write a snapshot. When an attestation confirms it, remove what it replaces from the store and the outbox.
 
         :raises TooLarge: if the values need more than an eighth of the route's size
         :raises MeshfoldError: as `Follower.next` and `DurableLog.trim`

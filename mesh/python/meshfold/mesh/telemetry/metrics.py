@@ -250,7 +250,7 @@ def _outbox_metrics(reports: list[Report]) -> Iterator[Metric]:
         "meshfold_outbox_unsent_batches", lambda row: row.unsent, "Batches that the broker does not have yet."
     )
     yield each.gauge(
-        "meshfold_outbox_unconfirmed_batches", lambda row: row.unconfirmed, "Batches without a checkpoint."
+        "meshfold_outbox_unconfirmed_batches", lambda row: row.unconfirmed, "Batches without an attestation."
     )
     yield each.counter(
         "meshfold_outbox_refilled_events", lambda row: row.refilled, "Events that the broker had lost."

@@ -45,7 +45,7 @@ from meshfold.mesh.protocol.keys import (
 )
 from meshfold.mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopy
 from meshfold.mesh.protocol.policy import SignedChange
-from meshfold.mesh.protocol.records import Checkpoint
+from meshfold.mesh.protocol.records import Tally
 from meshfold.mesh.rpc.clock_check import ClockCheck
 from meshfold.mesh.rpc.requester import Requester
 from meshfold.mesh.rpc.responder import Handlers
@@ -88,8 +88,8 @@ class KeyHandlers:
         self._store = control.policy_store
         self._policy_sync = policy_sync
         self._clock_check = clock_check
-        #: the checkpoints that the rotation plan has of each node
-        self._counted: dict[bytes, list[Checkpoint]] = {}
+        #: the tallies that the rotation plan has of each node
+        self._counted: dict[bytes, list[Tally]] = {}
         self._pruned_ms = me.clock.mono_ms()
         handlers.serve(KEY_LIST, self.listing)
         handlers.serve(KEY_ROTATE, self.rotate)

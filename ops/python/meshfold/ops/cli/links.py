@@ -43,7 +43,7 @@ Keep = Annotated[
     str, typer.Option("--keep", help="how long events wait for the other site, and arrived ones are kept")
 ]
 KeepBytes = Annotated[str, typer.Option("--keep-bytes", help="the space for each route")]
-Interval = Annotated[str, typer.Option("--interval", help="the time between two checkpoints")]
+Interval = Annotated[str, typer.Option("--interval", help="how often the ends say how far they are")]
 Newest = Annotated[
     list[str] | None, typer.Option("--newest-first", help="routes whose newest events are sent first")
 ]
@@ -340,7 +340,7 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
         for row in link.routes:
             ours = row.ours
             theirs = row.theirs
-            when = f"as of {utc(theirs.received_ms)}" if theirs.received_ms else "no checkpoint yet"
+            when = f"as of {utc(theirs.received_ms)}" if theirs.received_ms else "no statement yet"
             lines += [
                 f"{link.site} {row.direction} {_lane(row)}: {row.result}",
                 f"  here  {ours.digest[:16]} {ours.events:,} events, {row.missed:,} missed",

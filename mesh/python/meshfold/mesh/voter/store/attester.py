@@ -1,4 +1,4 @@
-"""`Attester`: signs the checkpoints of the entries that the ledger has accepted, and stores them in the stream."""
+"""`Attester`: signs the attestations of the entries that the ledger has accepted, and stores them in the stream."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from meshfold.mesh.protocol.subjects import Subjects
 from meshfold.mesh.voter.store.catalog import Catalog, Head
 from meshfold.mesh.voter.store.stream import CALL_S, Stream
 from meshfold.security import Identity, tag_of
-from meshfold.security.stored import DIGESTS_MAX, StoreCheckpoint
+from meshfold.security.stored import DIGESTS_MAX, Attestation
 
 __all__ = ("Attester",)
 
-#: Entries that may wait for their checkpoint. Further ones get none, so their writers store them again.
+#: Entries that may wait for their attestation. Further ones get none, so their writers store them again.
 UNSIGNED_MAX: Final = 256 * DIGESTS_MAX
 
 
 class Attester:
-    """The checkpoints of one ledger.
+    """The attestations of one ledger.
 
     :param routes: the addresses of the ledger's routes, as they change
     :param declared: returns what a writer needs to store messages of a route
@@ -49,7 +49,7 @@ class Attester:
         self._head = head
         self._routes = routes
         self._declared = declared
-        #: the tags of the voters that have signed checkpoints
+        #: the tags of the voters that have signed attestations
         self.signers = set(map(tag_of, catalog.signers()))
         #: numbers and digests of entries, by route and writer
         self._unsigned: dict[tuple[Address, bytes], list[tuple[int, bytes]]] = {}
@@ -64,7 +64,7 @@ class Attester:
             self._unsigned_count += len(entries)
 
     async def sign_all(self) -> None:
-        """Store a checkpoint for all entries that wait. Raises as `Stream`; the rest then still waits."""
+        """Store an attestation for all entries that wait. Raises as `Stream`; the rest then still waits."""
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:
                 await self._sign(address, tag, entries[:DIGESTS_MAX])
@@ -73,22 +73,22 @@ class Attester:
         self._unsigned_count = 0
 
     async def last_signed(self, key: tuple[Address, bytes]) -> int:
-        """Return the last entry of a writer that a checkpoint names, or 0.
+        """Return the last entry of a writer that an attestation names, or 0.
 
         Voters that were restored from a backup do not know the grants under which their predecessors accepted it.
         """
         if key not in self._signed_before:
             address, tag = key
-            subject = self._subjects.checkpoints(tag, address)
+            subject = self._subjects.attestations(tag, address)
             message = await self._stream.message(self._head.stream, last_by_subj=subject)
             self._signed_before[key] = 0
             if message is not None:
                 with contextlib.suppress(FrameRejected):
-                    checkpoint = StoreCheckpoint.parse(message.data)
-                    producer = checkpoint.producer_pub
-                    checkpoint.verify(self._me.context.cluster, address, producer, self._catalog.signers())
-                    if tag_of(producer) == tag and checkpoint.last_seq < message.seq:
-                        self._signed_before[key] = checkpoint.last_seq
+                    attestation = Attestation.parse(message.data)
+                    producer = attestation.producer_pub
+                    attestation.verify(self._me.context.cluster, address, producer, self._catalog.signers())
+                    if tag_of(producer) == tag and attestation.last_seq < message.seq:
+                        self._signed_before[key] = attestation.last_seq
         return self._signed_before[key]
 
     async def _sign(self, address: Address, tag: bytes, entries: list[tuple[int, bytes]]) -> None:
@@ -96,8 +96,8 @@ class Attester:
         writer = self._catalog.writer(address.text, tag)
         if writer is not None and address.text in self._routes:
             node_pub = (self._directory.lookup(tag) or Identity.parse(writer.identity)).node_pub
-            record = StoreCheckpoint.sign(me.keys, me.context.cluster, address, node_pub, entries)
+            record = Attestation.sign(me.keys, me.context.cluster, address, node_pub, entries)
             declared = self._declared(address.text, me.identity.tag)
             await self._stream.jetstream.store(
-                self._subjects.checkpoints(tag, address), record, 0, declared, CALL_S
+                self._subjects.attestations(tag, address), record, 0, declared, CALL_S
             )

@@ -6,7 +6,7 @@
 | `route/ADDRESS` | contract, retention and fencing token |
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
-| `signer/KEY` | a voter that has signed checkpoints |
+| `signer/KEY` | a voter that has signed attestations |
 | `revoked/ITEM` | when a link of a grant or a key was revoked |
 """
 
@@ -32,7 +32,7 @@ PREFIX: Final = "durable/"
 
 
 class Head(msgspec.Struct, frozen=True):
-    """The stream. Everything up to `counted` is in the usages and has its checkpoint."""
+    """The stream. Everything up to `counted` is in the usages and has its attestation."""
 
     stream: str
     generation: str
@@ -123,7 +123,7 @@ class Catalog:
         return self._all(f"writer/{address}/", Writer)
 
     def signers(self) -> set[bytes]:
-        """The public keys of all voters that have signed checkpoints, also of former ones."""
+        """The public keys of all voters that have signed attestations, also of former ones."""
         return set(self._all("signer/", bytes).values())
 
     def revoked_ms(self, item: bytes) -> int | None:
@@ -170,7 +170,7 @@ class Catalog:
         await self._put(f"writer/{address}/{tag.hex()}", writer)
 
     async def put_signer(self, node_pub: bytes) -> None:
-        """Save that a voter signs checkpoints."""
+        """Save that a voter signs attestations."""
         await self._put(f"signer/{node_pub.hex()}", node_pub)
 
     async def remove(self, address: str) -> None:

@@ -77,7 +77,7 @@ from meshfold.mesh.voter.store.usage import Usage
 from meshfold.security import Identity
 from meshfold.security.capability import matches, pattern_covers
 from meshfold.security.leadership import check_leadership
-from meshfold.security.stored import StoreCheckpoint
+from meshfold.security.stored import Attestation
 
 __all__ = ("StoreHandlers",)
 
@@ -92,7 +92,7 @@ GRANTS_MAX: Final = 4
 WRITERS_TOLD_MAX: Final = 16
 #: Consumers that one voter keeps for one node.
 CONSUMERS_EACH_MAX: Final = 1024
-#: Messages that one search for a checkpoint reads.
+#: Messages that one search for an attestation reads.
 SEARCH_MAX: Final = 32
 
 
@@ -337,7 +337,7 @@ class StoreHandlers:
         return Checked(head.generation, lost, counted.seq, head.counted.seq)
 
     async def prove(self, sender: Identity, query: Prove) -> Proof:
-        """Answer `durable_prove`: the writer of an entry, and the checkpoint that should name it."""
+        """Answer `durable_prove`: the writer of an entry, and the attestation that should name it."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         ledger = await self._keeper.ledger()
@@ -354,7 +354,7 @@ class StoreHandlers:
         name = ledger.head.stream
         signed = ledger.signed.seq
         after = query.after
-        subject = self._connection.subjects.checkpoints(writer.tag, address)
+        subject = self._connection.subjects.attestations(writer.tag, address)
         signers = self._catalog.signers()
         for _ in range(SEARCH_MAX):
             message = await self._stream.message(name, seq=after + 1, next_by_subj=subject)
@@ -362,12 +362,12 @@ class StoreHandlers:
                 break
             after = message.seq
             with contextlib.suppress(FrameRejected):
-                found = StoreCheckpoint.parse(message.data)
+                found = Attestation.parse(message.data)
                 found.verify(self._me.context.cluster, address, writer.node_pub, signers)
                 if found.first_seq > query.seq:
                     break
                 if found.last_seq >= query.seq:
-                    return Proof("found", checkpoint=found.raw)
+                    return Proof("found", attestation=found.raw)
         else:
             return Proof("more", after=after)
         if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):

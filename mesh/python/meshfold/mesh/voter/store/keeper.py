@@ -29,7 +29,7 @@ from meshfold.mesh.voter.store.stream import Stream
 
 __all__ = ("StreamKeeper",)
 
-#: Seconds between two rounds of checkpoints, and between two checks of the stream.
+#: Seconds between two rounds of attestations, and between two checks of the stream.
 SETTLE_S: Final = 1.0
 CHECK_S: Final = 5.0
 #: Messages after which other tasks get a turn.
@@ -223,7 +223,7 @@ class StreamKeeper:
             self._report(error)
 
     async def leave(self) -> None:
-        """Before this voter stops: store the last checkpoints, and save the ledger."""
+        """Before this voter stops: store the last attestations, and save the ledger."""
         with contextlib.suppress(MeshfoldError, TimeoutError):
             async with asyncio.timeout(SETTLE_S), self._lock:
                 await self._revocations.save()

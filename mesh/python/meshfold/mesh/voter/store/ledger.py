@@ -71,7 +71,7 @@ class Ledger:
         self.term = term
         self.routes = catalog.routes()
         self._usages = RouteUsages(subjects, catalog, stream, head, self.routes)
-        #: the last message that was counted, and the last one up to which all checkpoints are stored
+        #: the last message that was counted, and the last one up to which all attestations are stored
         self.counted = self.signed = head.counted
         #: up to here, all foreign messages are removed as well
         self._settled = Place(head.counted, head.after_ms)
@@ -133,7 +133,7 @@ class Ledger:
         if address not in self.routes:
             return False  # It was purged meanwhile.
         if was_accepted:
-            # It gets no new checkpoint, because only the broker says that it is the same message.
+            # It gets no new attestation, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
         if kind == "s":
             self._held.hold(key, message, label, self._place())
@@ -169,7 +169,7 @@ class Ledger:
         return True
 
     def _accept(self, key: tuple[Address, bytes], kind: str, message: Delivery, label: Label) -> bool:
-        """Count a message of an owner. An entry gets a checkpoint, and so do those that were refused just before it."""
+        """Count a message of an owner. An entry gets an attestation, and so do those that were refused just before it."""
         address = key[0].text
         if kind != "s":
             return self._add(address, kind, message, label)
@@ -187,7 +187,7 @@ class Ledger:
         return True
 
     async def settle(self) -> None:
-        """Remove foreign messages and what exceeds a size or count, then store the checkpoints that are due."""
+        """Remove foreign messages and what exceeds a size or count, then store the attestations that are due."""
         self.urgent = False
         self._held.expire()
         await self._foreign.remove(self.routes)

@@ -22,7 +22,7 @@ class _Span(msgspec.Struct, array_like=True):
     first_ns: int
     last_ns: int = 0
     last_seq: int = 0
-    #: the number of its last entry; the other messages are checkpoints
+    #: the number of its last entry; the other messages are attestations
     entry_seq: int = 0
     entries: int = 0
     events: int = 0
@@ -59,7 +59,7 @@ class Usage(msgspec.Struct):
         return sum(span.entries for span in self.spans)
 
     def add(self, at: Anchor, size_bytes: int, events: int | None, retention: Retention) -> None:
-        """Count a message. `events` is None for a checkpoint."""
+        """Count a message. `events` is None for an attestation."""
         if not self.spans or (
             len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
         ):
