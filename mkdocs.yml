@@ -95,7 +95,7 @@ nav:
       - reference/api/core.stores.md
       - reference/api/core.writes.md
       - reference/api/mesh.md
-      - reference/api/mesh.packs.md
+      - reference/api/ops.packs.md
       - reference/api/security.md
   - Reference:
       - reference/commands.md
