@@ -65,7 +65,7 @@ class Screen:
         """Return the width of each column that fits, by its place. Columns without text are left out."""
         full: dict[int, int] = {}
         widths: dict[int, int] = {}
-        for place, column in sorted(enumerate(self.columns), key=lambda one: one[1].rank):
+        for place, column in sorted(enumerate(self.columns), key=lambda pair: pair[1].rank):
             longest = max((row[place].cell_len for row in rows), default=1)
             full[place] = max(longest, len(column.title))
             least = min(full[place], column.least or full[place])
@@ -93,9 +93,9 @@ def problem_notes(errors: Sequence[str], warnings: Sequence[str]) -> list[Text]:
 
 def reasons(dropped: Mapping[str, int]) -> str:
     """Return drop reasons with their counts, the most frequent first."""
-    return ", ".join(f"{name} {count}" for name, count in sorted(dropped.items(), key=lambda one: -one[1]))
+    return ", ".join(f"{name} {count}" for name, count in sorted(dropped.items(), key=lambda pair: -pair[1]))
 
 
 def _safe(text: Text) -> Text:
     """Replace control characters. Text of other nodes could contain terminal commands."""
-    return Text("".join(one if one.isprintable() else "?" for one in text.plain), style=text.style)
+    return Text("".join(character if character.isprintable() else "?" for character in text.plain), style=text.style)

@@ -43,12 +43,12 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
             fix="write the path out",
             item=option,
         )
-    found = Path(os.path.abspath(path))
+    absolute = Path(os.path.abspath(path))
     try:
-        entries = [entry for entry in os.scandir(found) if entry.name not in IGNORED]
-        _check_owners(found, entries, option)
+        entries = [entry for entry in os.scandir(absolute) if entry.name not in IGNORED]
+        _check_owners(absolute, entries, option)
     except FileNotFoundError:
-        return found
+        return absolute
     except OSError as error:
         raise ConfigError(
             f"cannot use the state directory {path}: {error.strerror}",
@@ -62,8 +62,8 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
             fix="choose a folder that is empty or new",
             item=option,
         )
-    check_links(found)
-    return found
+    check_links(absolute)
+    return absolute
 
 
 def check_links(folder: Path) -> None:
@@ -111,9 +111,9 @@ def user_folder(variable: str, below_home: str, environ: Mapping[str, str] | Non
         return None
 
 
-def is_trusted(found: os.stat_result) -> bool:
+def is_trusted(status: os.stat_result) -> bool:
     """Whether a file or folder belongs to this user or to root."""
-    return found.st_uid in (os.geteuid(), 0)
+    return status.st_uid in (os.geteuid(), 0)
 
 
 def _check_owners(folder: Path, entries: list[os.DirEntry[str]], option: str) -> None:
@@ -122,13 +122,13 @@ def _check_owners(folder: Path, entries: list[os.DirEntry[str]], option: str) ->
     :raises ConfigError: if another user did
     """
     here = folder.stat()
-    for path, found in (
+    for path, status in (
         (folder, here),
-        *((Path(one.path), one.stat(follow_symlinks=False)) for one in entries),
+        *((Path(entry.path), entry.stat(follow_symlinks=False)) for entry in entries),
     ):
-        if not is_trusted(found) and not _owns_all(folder, found.st_uid):
+        if not is_trusted(status) and not _owns_all(folder, status.st_uid):
             raise ConfigError(
-                f"{path} belongs to {_name_of(found.st_uid)}, who could change whom this mesh trusts",
+                f"{path} belongs to {_name_of(status.st_uid)}, who could change whom this mesh trusts",
                 fix="choose a folder of your own, or make this one yours with chown",
                 item=option,
             )

@@ -41,14 +41,14 @@ def check_process(pid: int, work: Coroutine[Any, Any, Any] | None = None) -> Non
 _REGISTERED: Final[weakref.WeakSet[AfterFork]] = weakref.WeakSet()
 
 
-def register_after_fork(one: AfterFork) -> None:
+def register_after_fork(holder: AfterFork) -> None:
     """Call `after_fork_in_child` in every child that is forked from now on."""
-    _REGISTERED.add(one)
+    _REGISTERED.add(holder)
 
 
 def _in_child() -> None:
-    for one in list(_REGISTERED):
-        one.after_fork_in_child()
+    for holder in list(_REGISTERED):
+        holder.after_fork_in_child()
 
 
 os.register_at_fork(after_in_child=_in_child)

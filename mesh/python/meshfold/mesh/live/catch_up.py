@@ -157,9 +157,9 @@ class CatchUp:
         after = state.missing_after or 0
         state.missing_after = None
         try:
-            found = await self._fetch(producer.tag, after)
-            if found.incarnation == producer.incarnation:
-                self._take(producer, state, found)
+            retained = await self._fetch(producer.tag, after)
+            if retained.incarnation == producer.incarnation:
+                self._take(producer, state, retained)
         except (DecodeError, FrameRejected, SchemaMismatch, TaintExceeded) as error:
             self._reject(error.reason if isinstance(error, FrameRejected) else "batch", self._route)
             _log.warning("%s: the retained values cannot be used: %s", self._route, error)
@@ -173,16 +173,16 @@ class CatchUp:
         finally:
             state.asking = False
 
-    def _take(self, producer: Producer, state: _State, found: Retained) -> None:
+    def _take(self, producer: Producer, state: _State, retained: Retained) -> None:
         if state.waiting is None:
-            self._push_retained(producer, found, found.next_seq, (Taint.ORDER_KEYED,))
+            self._push_retained(producer, retained, retained.next_seq, (Taint.ORDER_KEYED,))
             return
-        next_seq = found.next_seq
+        next_seq = retained.next_seq
         if state.waiting:
             next_seq = min(next_seq, state.waiting[0].header.first_seq)
             # The others are in the waiting frames.
-            found.events = [event for event in found.events if event.seq < next_seq]
-        self._push_retained(producer, found, next_seq, ())
+            retained.events = [event for event in retained.events if event.seq < next_seq]
+        self._push_retained(producer, retained, next_seq, ())
 
     def _follow(self, producer: Producer, state: _State, *, missing_after: int | None) -> None:
         """Deliver the waiting frames, and later ones as they arrive."""

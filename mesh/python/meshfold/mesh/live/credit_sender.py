@@ -98,8 +98,8 @@ class CreditSender:
         return limited
 
     def _window(self) -> tuple[int, int | None] | None:
-        found = self._inlet.window()
-        return found if found is None or self._with_payloads else (found[0], None)
+        window = self._inlet.window()
+        return window if window is None or self._with_payloads else (window[0], None)
 
     def ended(self, producer: bytes, incarnation: bytes) -> None:
         """Forget a producer whose incarnation has ended."""

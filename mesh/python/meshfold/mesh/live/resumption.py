@@ -141,7 +141,7 @@ class Resumption:
     async def _resume_one(
         self, bridge: OutgoingBridge, asked: list[asyncio.Task[_Positions]], sent: dict[str, list[SentFrame]]
     ) -> None:
-        answers = [await one for one in asked]
+        answers = [await address for address in asked]
         missing: list[SentFrame] = []
         for form in "dm":
             use = str(RouteUse(form, bridge.route.address))

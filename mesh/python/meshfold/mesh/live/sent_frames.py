@@ -55,8 +55,8 @@ class SentFrames:
 
     def by_subject(self, now_ms: int) -> dict[str, list[SentFrame]]:
         """The frames that readers would still accept."""
-        found: dict[str, list[SentFrame]] = {}
+        grouped: dict[str, list[SentFrame]] = {}
         for frame in self._frames:
             if now_ms - frame.at_ms < CLOCK_MS_MAX:
-                found.setdefault(frame.subject, []).append(frame)
-        return found
+                grouped.setdefault(frame.subject, []).append(frame)
+        return grouped

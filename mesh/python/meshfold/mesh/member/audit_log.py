@@ -144,8 +144,8 @@ class AuditLog:
     def _signed(self, noted: OrderedDict[_Entry, _Noted]) -> bytes:
         """The entries as lines, with a signed head."""
         lines = [
-            self._chain.entry(one.first_ms, **entry._asdict(), count=one.count)
-            for entry, one in noted.items()
+            self._chain.entry(note.first_ms, **entry._asdict(), count=note.count)
+            for entry, note in noted.items()
         ]
         head = self._chain.head(self._keys, self._clock.now_ms())
         assert head is not None
@@ -155,14 +155,14 @@ class AuditLog:
         """Keep entries that could not be written, in front of those added since."""
         added = self._pending
         self._pending = noted
-        for entry, found in added.items():
+        for entry, earlier in added.items():
             known = noted.get(entry)
             if known is None and len(noted) >= PENDING_MAX:
-                self._overflow[entry.who] += found.count
+                self._overflow[entry.who] += earlier.count
             elif known is None:
-                noted[entry] = found
+                noted[entry] = earlier
             else:
-                noted[entry] = _Noted(known.first_ms, known.count + found.count)
+                noted[entry] = _Noted(known.first_ms, known.count + earlier.count)
         self._entries = Counter(entry.who for entry in noted)
 
     def _append(self, data: bytes) -> None:

@@ -34,7 +34,7 @@ def grants_about(grants: Iterable[Grant], addresses: Collection[Address]) -> lis
     return [
         grant.raw
         for grant in grants
-        if any(matches(one.pattern, address) for one in grant.capabilities for address in addresses)
+        if any(matches(capability.pattern, address) for capability in grant.capabilities for address in addresses)
     ]
 
 
@@ -51,7 +51,7 @@ def administers(book: GrantBook, member: Identity, patterns: Iterable[str] = EVE
         for capability in grant.capabilities
         if capability.actions & Action.KEY_ADMIN
     ]
-    return all(any(pattern_covers(one, pattern) for one in held) for pattern in patterns)
+    return all(any(pattern_covers(capability, pattern) for capability in held) for pattern in patterns)
 
 
 def require_admin(book: GrantBook, member: Identity, to: str, patterns: Iterable[str] = EVERYTHING) -> None:

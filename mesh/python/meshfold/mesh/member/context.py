@@ -151,10 +151,10 @@ class Context:
         """
         if which is not None and ("/" in str(which) or Path(which).suffix == ".json"):
             return cls._read(Path(which))
-        found = cls.running()
+        running = cls.running()
         if which is not None:
-            found = [context for context in found if context.mesh == str(which)]
-        if not found:
+            running = [context for context in running if context.mesh == str(which)]
+        if not running:
             what = (
                 f"no running mesh named {which!r}" if which is not None else "no running mesh on this machine"
             )
@@ -166,7 +166,7 @@ class Context:
         # Of several nodes of one mesh, the one with the issuer is used, else the newest.
         meshes = {
             context.cluster: context
-            for context in sorted(found, key=lambda one: (one.authority_dir is not None, one.created_ns))
+            for context in sorted(running, key=lambda candidate: (candidate.authority_dir is not None, candidate.created_ns))
         }
         if len(meshes) > 1:
             listed = "; ".join(f"{context.mesh} at {context.path}" for context in meshes.values())
@@ -180,7 +180,7 @@ class Context:
     @classmethod
     def running(cls) -> list[Context]:
         """The contexts of this user whose processes run, newest first. Links to others are removed."""
-        found: list[Context] = []
+        alive: list[Context] = []
         contexts = contexts_dir()
         for link in contexts.glob("*.json") if contexts is not None else ():
             try:
@@ -196,8 +196,8 @@ class Context:
             except PermissionError:
                 continue
             else:
-                found.append(context)
-        return sorted(found, key=lambda context: context.created_ns, reverse=True)
+                alive.append(context)
+        return sorted(alive, key=lambda context: context.created_ns, reverse=True)
 
     @classmethod
     def _read(cls, path: Path) -> Context:

@@ -101,7 +101,7 @@ class Directory:
         self._revoked = revoked
         known = map(IssuerCertificate.parse, self.trust.certificates)
         self.trust = replace(
-            self.trust, certificates=tuple(one.raw for one in known if one.identity_pub not in revoked)
+            self.trust, certificates=tuple(identity.raw for identity in known if identity.identity_pub not in revoked)
         )
 
     def _issuers_for(self, identity: Identity, now_ms: int) -> frozenset[bytes]:
@@ -181,8 +181,8 @@ class Directory:
 
         The voters let one member at a time have a name.
         """
-        found = [one for one in self._identities.values() if one.name == name and one.node_pub not in revoked]
-        return max(found, key=lambda one: one.not_before_ms, default=None)
+        named = [identity for identity in self._identities.values() if identity.name == name and identity.node_pub not in revoked]
+        return max(named, key=lambda identity: identity.not_before_ms, default=None)
 
     def heard(
         self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
@@ -283,7 +283,7 @@ class Directory:
 
     def members(self) -> list[Member]:
         """Every node that was heard, by name."""
-        found = [
+        members = [
             Member(
                 self._identities[tag].name,
                 tag.hex(),
@@ -294,7 +294,7 @@ class Directory:
             )
             for tag, seen in self._seen.items()
         ]
-        return sorted(found, key=lambda member: (member.name, member.id))
+        return sorted(members, key=lambda member: (member.name, member.id))
 
     def _age_s(self, seen: _Seen) -> float:
         return (self._clock.mono_ns() - seen.at_mono_ns) / 1e9
@@ -306,4 +306,4 @@ def _same_lists(known: Heartbeat | None, other: Heartbeat) -> bool:
 
 
 def _named(heartbeat: Heartbeat | None) -> set[str]:
-    return set() if heartbeat is None else {*heartbeat.reads, *(one.address for one in heartbeat.routes)}
+    return set() if heartbeat is None else {*heartbeat.reads, *(tally.address for tally in heartbeat.routes)}

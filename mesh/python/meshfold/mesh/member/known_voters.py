@@ -26,7 +26,7 @@ class KnownVoters:
         #: proposals for the next list, oldest first
         self.proposals: tuple[VoterList, ...] = ()
         self.voters = tuple(map(directory.pin, founders))
-        self.by_tag = {one.tag: one for one in self.voters}
+        self.by_tag = {voter.tag: voter for voter in self.voters}
         #: the voters and learners by tag; they keep the control log
         self.replicas = dict(self.by_tag)
         self._listeners: list[Callable[[], None]] = []
@@ -38,19 +38,19 @@ class KnownVoters:
 
     def replica_records(self) -> tuple[bytes, ...]:
         """The identity records of the voters and learners."""
-        return tuple(one.raw for one in self.replicas.values())
+        return tuple(replica.raw for replica in self.replicas.values())
 
     def former_issuers(self) -> list[IssuerCertificate]:
         """The issuers that are still trusted, though no voter or learner has them."""
         certificates = map(IssuerCertificate.parse, self._directory.trust.certificates)
-        return [one for one in certificates if not self.has_issuer(one.identity_pub)]
+        return [certificate for certificate in certificates if not self.has_issuer(certificate.identity_pub)]
 
     def has_issuer(self, identity_pub: bytes) -> bool:
         """Whether a voter or learner has the issuer with this key. True while there is no voter list."""
         return self.current is None or any(
             voter.certificate.identity_pub == identity_pub
-            for one in (self.current, *self.proposals)
-            for voter in one.voters
+            for voter_list in (self.current, *self.proposals)
+            for voter in voter_list.voters
         )
 
     def on_change(self, listener: Callable[[], None]) -> None:
@@ -61,7 +61,7 @@ class KnownVoters:
         """What is known here. It is equal at nodes that know the same."""
         return VoterState(
             b"" if self.current is None else self.current.encode(),
-            tuple(one.encode() for one in self.proposals),
+            tuple(proposal.encode() for proposal in self.proposals),
             tuple(sorted(self._directory.trust.certificates)),
         )
 
@@ -90,31 +90,31 @@ class KnownVoters:
             return
         current = self._newest(state.current) if state.current not in (b"", before.current) else self.current
         fresh = [VoterList.parse(raw) for raw in state.proposals if raw not in before.proposals]
-        for one in fresh:
-            one.verify(self._directory.trust)
+        for proposal in fresh:
+            proposal.verify(self._directory.trust)
         self.current = current
-        proposals = {one.head(): one for one in (*fresh, *self.proposals) if one.number > self.number}
+        proposals = {proposal.head(): proposal for proposal in (*fresh, *self.proposals) if proposal.number > self.number}
         self.proposals = tuple(proposals[head] for head in sorted(proposals)[-PROPOSALS_MAX:])
-        listed = [voter for one in (current, *self.proposals) if one is not None for voter in one.voters]
-        self._directory.add_certificates({*state.certificates, *(one.certificate.raw for one in listed)})
+        listed = [voter for voter_list in (current, *self.proposals) if voter_list is not None for voter in voter_list.voters]
+        self._directory.add_certificates({*state.certificates, *(voter.certificate.raw for voter in listed)})
         if self.state() != before:
             self._changed()
 
     def _newest(self, raw: bytes) -> VoterList:
-        found = VoterList.parse(raw)
-        if self.current is not None and found.number <= self.current.number:
+        parsed = VoterList.parse(raw)
+        if self.current is not None and parsed.number <= self.current.number:
             return self.current
-        found.verify(self._directory.trust)
-        if not found.has_majority:
+        parsed.verify(self._directory.trust)
+        if not parsed.has_majority:
             raise FrameRejected("sig", "no majority of the previous voters signed the voter list")
-        return found
+        return parsed
 
     def _changed(self) -> None:
         pin = self._directory.pin
         if self.current is not None:
-            self.voters = tuple(pin(one.raw) for one in self.current.identities)
-        self.by_tag = {one.tag: one for one in self.voters}
-        proposed = {one.tag: one for proposal in self.proposals for one in proposal.identities}
-        self.replicas = self.by_tag | {tag: pin(one.raw) for tag, one in proposed.items()}
+            self.voters = tuple(pin(voter.raw) for voter in self.current.identities)
+        self.by_tag = {voter.tag: voter for voter in self.voters}
+        proposed = {voter.tag: voter for proposal in self.proposals for voter in proposal.identities}
+        self.replicas = self.by_tag | {tag: pin(voter.raw) for tag, voter in proposed.items()}
         for listener in self._listeners:
             listener()

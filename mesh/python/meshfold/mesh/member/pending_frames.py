@@ -52,7 +52,7 @@ class PendingFrames:
         """The oldest pending frame of this sender on this route."""
         if not self.holds(route, sender):
             return None
-        return next(one.message for one in self._frames if (one.route, one.sender) == (route, sender))
+        return next(frame.message for frame in self._frames if (frame.route, frame.sender) == (route, sender))
 
     def add(
         self,
@@ -79,18 +79,18 @@ class PendingFrames:
         self._frames = deque()
         self._count.clear()
         self._size_bytes = 0
-        for one in frames:
+        for frame in frames:
             before = len(self._frames)
-            one.retry(one.message)
+            frame.retry(frame.message)
             if len(self._frames) > before:
-                self._frames.append(replace(self._frames.pop(), since_ms=one.since_ms))
+                self._frames.append(replace(self._frames.pop(), since_ms=frame.since_ms))
                 self.added -= 1
 
     def expire(self, now_ms: int) -> None:
         """Give up the frames that have waited too long."""
         while self._frames and now_ms - self._frames[0].since_ms > AGE_MS_MAX:
-            one = self._frames.popleft()
-            self._count[one.route, one.sender] -= 1
-            self._size_bytes -= len(one.message.data)
+            frame = self._frames.popleft()
+            self._count[frame.route, frame.sender] -= 1
+            self._size_bytes -= len(frame.message.data)
             self.given_up += 1
-            one.give_up(one.message)
+            frame.give_up(frame.message)

@@ -244,7 +244,7 @@ class PolicySync:
     def _erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs, and replace the wrapping key, which could open recorded key packets."""
         state = self._me.store.restart_state
-        names = {f"{'.'.join(one.path)} {one.epoch}": one for one in record.epochs.raises if one.shredded}
+        names = {f"{'.'.join(raised.path)} {raised.epoch}": raised for raised in record.epochs.raises if raised.shredded}
         fresh = frozenset(names) - state.shredded()
         if not fresh or state.writer is None:
             return
@@ -304,7 +304,7 @@ class PolicySync:
         if not self.may_send():
             raise NoQuorum(
                 f"no voter has confirmed the policy within the grace period of {duration_text(self._trust.policy.record.grace_ms)}",
-                fix=f"start a voter: {' or '.join(one.name for one in self._trust.voters)}",
+                fix=f"start a voter: {' or '.join(voter.name for voter in self._trust.voters)}",
                 group=GROUP,
             )
 

@@ -151,10 +151,10 @@ class Node:
             None if otlp is None else TelemetrySettings.from_environ(os.environ).with_endpoint(otlp, "otlp")
         )
         options = {"name": name, "nats": nats, "creds": _text(creds), "dir": _text(state_dir)}
-        found, chosen = find_mesh(context, None if config is None else Path(config), options)
+        mesh_context, chosen = find_mesh(context, None if config is None else Path(config), options)
         return cls(
-            chosen.name or found.member or OPERATOR,
-            found,
+            chosen.name or mesh_context.member or OPERATOR,
+            mesh_context,
             telemetry=telemetry,
             wait_s=wait,
             health_listen=chosen.health_listen,

@@ -122,9 +122,9 @@ class NodePlacement:
         """See `Placement.prepare`."""
         lossless = {crossing.route for crossing in crossings if not crossing.lossy}
         self._wanted = list(
-            dict.fromkeys((one.route, one.leaves, one.route not in lossless) for one in crossings)
+            dict.fromkeys((crossing.route, crossing.leaves, crossing.route not in lossless) for crossing in crossings)
         )
-        self._limited = _waiting([one for one in crossings if one.leaves and self._durable])
+        self._limited = _waiting([crossing for crossing in crossings if crossing.leaves and self._durable])
         routes = {r for r, _, _ in self._wanted}
         self._close(lambda r, leaves: not leaves or r in routes)
         new = [key for key in self._wanted if key[1] and key not in self._bridges]
@@ -218,4 +218,4 @@ class NodePlacement:
 
 def _waiting(crossings: Sequence[Crossing]) -> set[tuple[Route[Any], str]]:
     """Return the route and the reading node of the crossings whose sender waits for the reader."""
-    return {(one.route, one.reader) for one in crossings if one.reader and not one.lossy and not one.durable}
+    return {(crossing.route, crossing.reader) for crossing in crossings if crossing.reader and not crossing.lossy and not crossing.durable}

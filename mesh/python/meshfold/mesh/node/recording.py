@@ -163,9 +163,9 @@ def replay_file(
     """Open a recording. Each frame passes the checks of a live one, except for those of its time. See `Node.replay`."""
     book.require(me.identity.tag, Action.REPLAY_READ, route.addr)
     graph = Graph(name="replay")
-    found = Replayed()
+    replayed = Replayed()
     inlet = graph.links.inlet(route, name="recording")
-    graph.observe(route, found.append)
+    graph.observe(route, replayed.append)
     for kind, data in _parts(path, route):
         try:
             if kind == "i":
@@ -173,13 +173,13 @@ def replay_file(
             elif kind == "g":
                 book.add(Grant.parse(data), me.clock.now_ms())
             else:
-                found.frames += 1
+                replayed.frames += 1
                 _push(opener, route, inlet, "d" if kind == "d" else "m", data)
         except FrameRejected as error:
-            found.rejected[error.reason] += 1
+            replayed.rejected[error.reason] += 1
         except (DecodeError, SchemaMismatch):
-            found.rejected["batch"] += 1
-    return found
+            replayed.rejected["batch"] += 1
+    return replayed
 
 
 def _push(opener: Opener, route: Route[Any], inlet: Inlet, form: Literal["d", "m"], frame: bytes) -> None:

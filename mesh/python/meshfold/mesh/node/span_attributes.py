@@ -42,25 +42,25 @@ def span_attributes(
             return {}
         bridge = bridges.outgoing.get(address.text) or bridges.incoming.get(address.text)
         plain = bridge is not None and bridge.route.secrecy == "none"
-        found: dict[str, Value] = {
+        attributes: dict[str, Value] = {
             "messaging.destination.name": subjects.route("d", address),
             "meshfold.crypto.suite": "none" if plain else SUITE,
         }
         if broker.hostname:
-            found["server.address"] = broker.hostname
+            attributes["server.address"] = broker.hostname
         if broker.port:
-            found["server.port"] = broker.port
-        return found
+            attributes["server.port"] = broker.port
+        return attributes
 
     def of_sender(producer: bytes, text: str) -> dict[str, Value]:
         identity = directory.lookup(producer)
         address = address_of(text)
         if identity is None or address is None:
             return {}
-        found: dict[str, Value] = {"meshfold.principal": identity.name}
+        attributes: dict[str, Value] = {"meshfold.principal": identity.name}
         decision = book.probe(producer, Action.OWN, address)
         if decision.grant:
-            found["meshfold.grant.id"] = decision.grant.hex()
-        return found
+            attributes["meshfold.grant.id"] = decision.grant.hex()
+        return attributes
 
     return SpanAttributes(of_route, of_sender)

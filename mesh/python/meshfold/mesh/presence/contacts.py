@@ -77,7 +77,7 @@ class Contacts:
     def address(self, heartbeat: Heartbeat) -> Iterator[Addressed]:
         """Cut our heartbeat down to what concerns each recipient."""
         own = self._me.identity.tag
-        voters = [one.tag for one in self._trust.voters]
+        voters = [voter.tag for voter in self._trust.voters]
         for _, routes, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
             part = structs.replace(heartbeat, routes=routes, reads=reads, grants=grants, heard=heard)
             yield Addressed(part, subjects)
@@ -115,13 +115,13 @@ class Contacts:
 
     def _plan(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
         """Work out who gets what."""
-        places = {one.address: place for place, one in enumerate(heartbeat.routes)}
+        places = {tally.address: place for place, tally in enumerate(heartbeat.routes)}
         uses = [(text, parse_address(RouteUse.parse(text).address)) for text in heartbeat.reads]
         groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
         for tag, their_uses in list(self._contacts()):
             if tag in voters:
                 continue
-            shared = sorted({places[one.address] for one in their_uses if one.address in places})
+            shared = sorted({places[use.address] for use in their_uses if use.address in places})
             used = [
                 text for text, address in uses if self._trust.book.probe(tag, Action.OWN, address).allowed
             ]
@@ -156,7 +156,7 @@ class Contacts:
 
     def _cut(self, heartbeat: Heartbeat, routes: list[Tally], reads: list[str]) -> Heartbeat:
         """The heartbeat with these routes and uses only, and the grants for them."""
-        addresses = [parse_address(one.address) for one in routes]
+        addresses = [parse_address(tally.address) for tally in routes]
         addresses += [parse_address(RouteUse.parse(text).address) for text in reads]
         grants = grants_about(self._me.grants.values(), addresses)
         return structs.replace(heartbeat, routes=routes, reads=reads, grants=grants)
@@ -178,4 +178,4 @@ class Contacts:
             if use.form == "m" and use.address in self._bridges.outgoing:
                 self.audience.metadata_asked(use.address)
         addresses = {use.address for use in uses}
-        return self._cut(heartbeat, [one for one in heartbeat.routes if one.address in addresses], [])
+        return self._cut(heartbeat, [tally for tally in heartbeat.routes if tally.address in addresses], [])

@@ -132,9 +132,9 @@ class Discovery:
                 except MeshfoldError:
                     # No voter answers. The known contacts stay in touch, and the voters are asked again.
                     pass
-            for one in waiting:
-                if not one.done():
-                    one.set_result(None)
+            for waiter in waiting:
+                if not waiter.done():
+                    waiter.set_result(None)
             if self._me.quiet and self._bridges.reads():
                 pause_s = HEARTBEAT_S
             else:

@@ -52,10 +52,10 @@ class SavedContacts:
 
     def nearby(self) -> list[Identity]:
         """The nodes of this state folder and their contacts, which can be asked while no voter says who is alive."""
-        found = list[Identity]()
+        identities = list[Identity]()
         for folder in (self._me.context.state_dir, *self._me.context.state_dir.glob("nodes/*")):
             own = [path.read_bytes() for path in folder.glob("identity")]
             for raw in (*own, *(row.identity for row in _read(folder / FILE).values())):
                 with contextlib.suppress(FrameRejected):
-                    found.append(self._trust.directory.admit(raw))
-        return [one for one in found if not one.name.startswith(OPERATOR) and not self._trust.is_retired(one)]
+                    identities.append(self._trust.directory.admit(raw))
+        return [identity for identity in identities if not identity.name.startswith(OPERATOR) and not self._trust.is_retired(identity)]

@@ -155,11 +155,11 @@ class WriteClient:
         """Return the owners, after all earlier requests for the route have got them."""
         if (r.address, node) not in self._waiting:
             self._scope.spawn(f"looking for the owner of {r.text}", self._search(r, node))
-        found: asyncio.Future[list[Identity]] = self._scope.loop.create_future()
-        self._waiting.setdefault((r.address, node), []).append(found)
+        owners_found: asyncio.Future[list[Identity]] = self._scope.loop.create_future()
+        self._waiting.setdefault((r.address, node), []).append(owners_found)
         try:
             async with asyncio.timeout_at(end):
-                return await found
+                return await owners_found
         except TimeoutError:
             raise _no_owner(r, node) from None
 
@@ -169,10 +169,10 @@ class WriteClient:
         await self._connection.wait_for_login()
         while waiting:
             owners = self._owners(r, node)
-            for found in waiting:
-                if owners and not found.done():
-                    found.set_result(owners)
-            waiting[:] = [found for found in waiting if not found.done()]
+            for waiter in waiting:
+                if owners and not waiter.done():
+                    waiter.set_result(owners)
+            waiting[:] = [waiter for waiter in waiting if not waiter.done()]
             # Until these requests have been sent, new ones queue up behind them.
             await asyncio.sleep(0 if owners else LOOK_S)
         del self._waiting[r.address, node]

@@ -135,12 +135,12 @@ class Collector(Follower):
             async with asyncio.timeout(linger_s) as linger:
                 while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
                     await self.poll()
-        found = self._found
+        collected = self._found
         self._found = []
         self._found_bytes = 0
-        state = await self._log.state(self._route) if latest and found else None
+        state = await self._log.state(self._route) if latest and collected else None
         new: list[tuple[bytes, bytes]] = []
-        for theirs, frame in found:
+        for theirs, frame in collected:
             header = Header.parse(frame)
             token = state.token if state else 0
             query = Vouch(

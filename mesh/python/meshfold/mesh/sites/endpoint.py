@@ -175,7 +175,7 @@ class Endpoint:
             self._prune_ms = now.mono_ms + rules.interval_ms
             for lane in self._journal.lanes:
                 self._journal.prune(lane, now.wall_ms - int(rules.keep_s * 1000), rules.keep_bytes)
-            lags_ms = (self._journal.lag_ms(one.lane, now.wall_ms) for one in self._allowed_senders())
+            lags_ms = (self._journal.lag_ms(allowed.lane, now.wall_ms) for allowed in self._allowed_senders())
             self._behind = max(lags_ms, default=0) > SILENT_INTERVALS * rules.interval_ms
         if not online:
             self._journal.commit()
@@ -229,9 +229,9 @@ class Endpoint:
             turns = deque(equals)
             while turns and self._affords(share):
                 sender = turns.popleft()
-                if (found := sender.next(room=in_flight < share * WINDOW_BYTES)) is None:
+                if (next_parcel := sender.next(room=in_flight < share * WINDOW_BYTES)) is None:
                     continue
-                data, repair = found
+                data, repair = next_parcel
                 size_bytes = self._send(data)
                 in_flight += size_bytes
                 totals.repair_bytes += size_bytes if repair else 0

@@ -91,8 +91,8 @@ class Exporter:
                     >= rules.keep_bytes
                 ):
                     await asyncio.sleep(rules.interval_s)
-                elif found := await collector.collect(rules.interval_s / 4, latest=lane.latest):
-                    for voucher, group in groupby(found, lambda one: one[0]):
+                elif collected := await collector.collect(rules.interval_s / 4, latest=lane.latest):
+                    for voucher, group in groupby(collected, lambda pair: pair[0]):
                         self._append(voucher, [frame for _, frame in group])
                     # A snapshot has the effect of the events that `latest` removes.
                     lane.place = collector.place
@@ -125,13 +125,13 @@ class Exporter:
             calls = (
                 self._log.acknowledge(
                     self._route,
-                    one.sender_tag,
-                    one.incarnation,
-                    one.first_seq + one.n_events - 1,
+                    parcel.sender_tag,
+                    parcel.incarnation,
+                    parcel.first_seq + parcel.n_events - 1,
                     "replicated",
-                    one.hlc if one.schema_id == SNAPSHOT_SCHEMA else 0,
+                    parcel.hlc if parcel.schema_id == SNAPSHOT_SCHEMA else 0,
                 )
-                for one in self._newest(range(first + 1, last + 1))
+                for parcel in self._newest(range(first + 1, last + 1))
             )
             try:
                 await all_of(calls)

@@ -59,19 +59,19 @@ class Importer:
         """Number and digest of the entries whose loss the voters might not notice."""
         return list(self._lane.entries)
 
-    def check(self, asked: list[tuple[int, bytes]], found: Checked) -> None:
+    def check(self, asked: list[tuple[int, bytes]], checked: Checked) -> None:
         """Take the voters' answer about `unchecked`. Store the journal again if the broker has lost anything."""
         lane = self._lane
-        if lane.place != found.generation.encode():
+        if lane.place != checked.generation.encode():
             self._declare_again()
-        elif self.mirror.address in found.lost:
+        elif self.mirror.address in checked.lost:
             if lane.entries[:1] == asked[:1]:
                 self._store_again()
         else:
-            counted = [one for one in asked if one[0] <= found.counted_seq]
+            counted = [entry for entry in asked if entry[0] <= checked.counted_seq]
             # Until the count is saved, the last of them stands for all.
-            safe = {one for one in counted if one[0] <= found.saved_seq or one != counted[-1]}
-            lane.entries = [one for one in lane.entries if one not in safe]
+            safe = {entry for entry in counted if entry[0] <= checked.saved_seq or entry != counted[-1]}
+            lane.entries = [entry for entry in lane.entries if entry not in safe]
 
     def _declare_again(self) -> None:
         self._declared = False

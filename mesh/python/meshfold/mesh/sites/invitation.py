@@ -97,16 +97,16 @@ def join(
     :raises ConfigError: if the token is invalid, expired or of this mesh; and as `invite`
     :raises OSError: if the folder cannot be written
     """
-    found = _Token.parse(token.strip())
-    if found.card.cluster == context.cluster:
+    parsed = _Token.parse(token.strip())
+    if parsed.card.cluster == context.cluster:
         raise ConfigError("this mesh made the token", fix="join at the other site", item="token")
-    if time.time() * 1000 > found.until_ms:
+    if time.time() * 1000 > parsed.until_ms:
         raise ConfigError(
             "the token has expired", fix="invite again, or set this machine's clock", item="token"
         )
-    folder = LinkFolder(context.state_dir, site or found.site)
-    with _creating(context, folder, relay := relay or found.relay, rules, found.key) as (card, voters):
-        folder.write(Settings(relay, rules, found.secret, card, found.card, None, voters, found.voters))
+    folder = LinkFolder(context.state_dir, site or parsed.site)
+    with _creating(context, folder, relay := relay or parsed.relay, rules, parsed.key) as (card, voters):
+        folder.write(Settings(relay, rules, parsed.secret, card, parsed.card, None, voters, parsed.voters))
     return folder
 
 

@@ -151,8 +151,8 @@ class Merge(Bridge):
         #: for each key the ids of the events that its value comes from, and of those that lost
         self._published: dict[str | None, tuple[list[str], list[str]]] = {}
         self._delivered = self._conflicts = 0
-        for one in self._sites:
-            one.start()
+        for merged_site in self._sites:
+            merged_site.start()
         self._scope.spawn_threadsafe("merging", self._run)
 
     @property
@@ -164,12 +164,12 @@ class Merge(Bridge):
         while True:
             await self._wake.wait()
             self._wake.clear()
-            if failures := [one.failure for one in self._sites if one.failure is not None]:
+            if failures := [site.failure for site in self._sites if site.failure is not None]:
                 self._fail(failures[0])
-            elif all(one.state == "ready" for one in self._sites):
-                for one in self._sites:
-                    keys = one.changed
-                    one.changed = set()
+            elif all(site.state == "ready" for site in self._sites):
+                for site in self._sites:
+                    keys = site.changed
+                    site.changed = set()
                     for key in keys:
                         await self._update(key)
                         await asyncio.sleep(0)
@@ -177,9 +177,9 @@ class Merge(Bridge):
 
     async def _update(self, key: str | None) -> None:
         merged = merge(
-            self._input.schema.merge, [one.written[key] for one in self._sites if key in one.written]
+            self._input.schema.merge, [site.written[key] for site in self._sites if key in site.written]
         )
-        ids = [one.id for one in merged.parents], [one.id for one in merged.losers]
+        ids = [parent.id for parent in merged.parents], [loser.id for loser in merged.losers]
         before = self._published.get(key, ([], []))
         self._published[key] = ids
         for loser in set(ids[1]).difference(before[1]):
@@ -199,9 +199,9 @@ class Merge(Bridge):
 
     async def _publish(self, key: str | None, merged: Merged) -> None:
         # The parents are not in this graph, so it does not know their taints.
-        taints: list[str] = [taint for one in merged.parents for taint in one.taints]
+        taints: list[str] = [taint for parent in merged.parents for taint in parent.taints]
         taints += [Taint.COHERENCE_CONFLICT] if merged.losers else []
-        time = max(one.time for one in merged.parents)
+        time = max(parent.time for parent in merged.parents)
         while True:
             try:
                 self._graph.try_publish(

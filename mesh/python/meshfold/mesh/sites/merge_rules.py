@@ -30,7 +30,7 @@ class Merged(NamedTuple):
 
 def merge(rule: str | None, written: Sequence[Written]) -> Merged:
     """Apply a rule of `Schema.merged`. Without one, the first site owns the key."""
-    events = sorted((one.event for one in written), key=lambda event: event.id)
+    events = sorted((write.event for write in written), key=lambda event: event.id)
     if rule == "counter":
         return Merged(sum(event.value for event in events), events, [])
     if rule == "union":
@@ -40,7 +40,7 @@ def merge(rule: str | None, written: Sequence[Written]) -> Merged:
     if rule == "max":
         winner = max(events, key=lambda event: (not math.isnan(event.value), event.value))
     elif rule == "last_writer":
-        winner = max(written, key=lambda one: (one.hlc, one.event.id)).event
+        winner = max(written, key=lambda write: (write.hlc, write.event.id)).event
     else:
         winner = written[0].event
     return Merged(winner.value, [winner], [event for event in events if event.payload != winner.payload])

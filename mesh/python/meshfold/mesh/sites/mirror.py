@@ -58,14 +58,14 @@ def unwrap(batch: StoredBatch) -> Mirrored:
     :raises FrameRejected: with reason `decode` if it is malformed
     """
     try:
-        found = msgspec.msgpack.decode(batch.meta, type=Mirrored)
+        mirrored = msgspec.msgpack.decode(batch.meta, type=Mirrored)
         if batch.payload is None:
-            return found
+            return mirrored
         payloads = msgspec.msgpack.decode(batch.payload, type=list[bytes])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise FrameRejected("decode", str(error)) from None
     frames = [
         frame[: -DIGEST_BYTES - SIGNATURE_BYTES] + payload + frame[-SIGNATURE_BYTES:] if payload else frame
-        for frame, payload in zip(found.frames, payloads, strict=False)
+        for frame, payload in zip(mirrored.frames, payloads, strict=False)
     ]
-    return found._replace(frames=frames)
+    return mirrored._replace(frames=frames)

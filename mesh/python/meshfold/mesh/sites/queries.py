@@ -96,8 +96,8 @@ class SiteQueries:
     def _admits(self, ask: Ask) -> bool:
         """Refuse a query that has come round in a circle: it is open here already, and had more depth left then."""
         circles = any(
-            (one.command, one.subject) == (ask.command, ask.subject) and one.depth > ask.depth
-            for one in self._open
+            (question.command, question.subject) == (ask.command, ask.subject) and question.depth > ask.depth
+            for question in self._open
         )
         return ask.depth > 0 and not circles and len(self._open) < OPEN_MAX
 

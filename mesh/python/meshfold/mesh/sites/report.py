@@ -178,8 +178,8 @@ def verify(folder: LinkFolder) -> LinkVerdict:
 def _signed(settings: Settings, statement: bytes) -> Offer | Receipt | None:
     with contextlib.suppress(FrameRejected):
         if settings.theirs is not None and statement:
-            found = decode(check_statement(link_id(settings.secret), settings.theirs, statement))
-            return found if isinstance(found, Offer | Receipt) else None
+            offer = decode(check_statement(link_id(settings.secret), settings.theirs, statement))
+            return offer if isinstance(offer, Offer | Receipt) else None
     return None
 
 

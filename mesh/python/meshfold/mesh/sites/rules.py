@@ -28,12 +28,12 @@ def parse_size(text: str) -> int:
 
     :raises ConfigError: if it is none
     """
-    found = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(\w+)", text)
-    if found is None or found[2] not in _UNITS:
+    match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?(\w+)", text)
+    if match is None or match[2] not in _UNITS:
         raise ConfigError(
             f"{text!r} is not a size", fix=f"write a number and one of {', '.join(_UNITS)}", item=text
         )
-    return int(float(found[1]) * _UNITS[found[2]])
+    return int(float(match[1]) * _UNITS[match[2]])
 
 
 def covered(patterns: Iterable[str], address: str) -> bool:
@@ -107,5 +107,5 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def rank(self, lane: str) -> int | None:
         """Return the place of a lane's route in `priority`, or `ORDINARY`. None if no route has priority."""
-        places = (place for place, one in enumerate(self.priority) if pattern_covers(one, address_of(lane)))
+        places = (place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address_of(lane)))
         return next(places, ORDINARY) if self.priority else None

@@ -178,7 +178,7 @@ class Sender:
         passed = self._passed
         if self._next_of_run() is None:
             top = lane.head.parcels - lane.open_run.parcels
-            first, last = next(one for one in reversed(passed.ranges) if one[0] <= top)
+            first, last = next(span for span in reversed(passed.ranges) if span[0] <= top)
             number = top if last < top and len(passed.ranges) <= GAPS_MAX else first - 1
             run = self._journal.run_of(lane, number) if number > 0 else None
             self._run = range(run[0], run[1] + 1) if run else range(0)

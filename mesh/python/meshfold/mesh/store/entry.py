@@ -164,7 +164,7 @@ def events_in(frames: Iterable[bytes]) -> int:
     """Count the events of frames. A batch in chunks is counted by the frame with its metadata, which follows them."""
     headers = map(Header.parse, frames)
     return sum(
-        one.n_events for one in headers if one.kind is FrameKind.EVENT and one.schema_id != SNAPSHOT_SCHEMA
+        header.n_events for header in headers if header.kind is FrameKind.EVENT and header.schema_id != SNAPSHOT_SCHEMA
     )
 
 

@@ -109,8 +109,8 @@ class _Consumer:
         if self.broken:
             return
         # Only the reply subject tells a delivery from a status, because a stored message can have any header.
-        if found := _REPLY.fullmatch(message.reply):
-            seq, number, time_ns, left = map(int, found.groups())
+        if match := _REPLY.fullmatch(message.reply):
+            seq, number, time_ns, left = map(int, match.groups())
             self.broken = number != self.delivered + 1
             if not self.broken:
                 self.delivered = number

@@ -122,7 +122,7 @@ def key_is_gone(
     tokens = route.addr.tokens
     epochs = keyring.epochs
     name = me.identity.name
-    if any(one.shredded and (one.path, one.vector) == (tokens, vector) for one in epochs.raises):
+    if any(raised.shredded and (raised.path, raised.vector) == (tokens, vector) for raised in epochs.raises):
         return True
     current = epochs.vector(tokens, me.clock.now_ms())
     if vector < current and attempts >= PAST_KEY_ATTEMPTS:

@@ -238,8 +238,8 @@ class HistoryRead(DurableRead):
 
     def _consumed(self) -> int:
         """The delivered events that wait neither in the inlet nor in a queue of the route."""
-        edges = [one for one in self._me.graph.flow.edges() if one.route.address == self.route.address]
-        return self._delivered - self._inlet.held - max((one.counters.pending for one in edges), default=0)
+        edges = [edge for edge in self._me.graph.flow.edges() if edge.route.address == self.route.address]
+        return self._delivered - self._inlet.held - max((edge.counters.pending for edge in edges), default=0)
 
     async def _save_regularly(self) -> None:
         while True:

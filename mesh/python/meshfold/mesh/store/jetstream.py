@@ -117,7 +117,7 @@ class JetStream:
         async with self._subscribing:
             if not self._subscribed:
                 await self._connection.transport.subscribe(
-                    f"{self._inbox}.*", lambda one: self._answer(one.subject, one)
+                    f"{self._inbox}.*", lambda message: self._answer(message.subject, message)
                 )
                 self._subscribed = True
 

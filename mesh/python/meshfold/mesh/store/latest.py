@@ -91,8 +91,8 @@ class LatestRead(DurableRead):
             self._token = batch.token
         if batch.schema_id == SNAPSHOT_SCHEMA:
             part, _ = Part.of(batch)
-            ranges = ((source, *one) for source, seen in part.position.sources.items() for one in seen.ranges)
-            return part.index + 1 < part.count or all(self._applied.has(*one) for one in ranges)
+            ranges = ((source, *span) for source, seen in part.position.sources.items() for span in seen.ranges)
+            return part.index + 1 < part.count or all(self._applied.has(*span) for span in ranges)
         if batch.token < self._token:
             self._drop(batch, "late", batch.count)
         else:

@@ -160,8 +160,8 @@ class LocalStore:
         )
 
         def work(db: sqlite3.Connection) -> Totals:
-            (found,) = db.execute(query, (route, after)).fetchall()
-            last, events, size = (value or 0 for value in found)
+            (sums,) = db.execute(query, (route, after)).fetchall()
+            last, events, size = (value or 0 for value in sums)
             for row in self._logged(route, max(after, last)):
                 last = row.number
                 events = events + row.events
@@ -179,8 +179,8 @@ class LocalStore:
             cursor = db.execute(
                 "SELECT * FROM outbox WHERE route = ? AND number > ? ORDER BY number", (route, after)
             )
-            for found in chain(cursor, self._logged(route, after)):
-                rows.append(Row(*found))
+            for row in chain(cursor, self._logged(route, after)):
+                rows.append(Row(*row))
                 if (left := left - len(rows[-1].frames)) <= 0:
                     break
             cursor.close()
@@ -226,8 +226,8 @@ class LocalStore:
 
 
 def _note(db: sqlite3.Connection, key: str) -> bytes | None:
-    found = db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
-    return bytes(found[0][0]) if found else None
+    rows = db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
+    return bytes(rows[0][0]) if rows else None
 
 
 def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:

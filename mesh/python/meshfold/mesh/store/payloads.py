@@ -130,9 +130,9 @@ class StoredPayloads:
         name = chunk_id(event.producer, query)
         after = 0
         for _ in range(FOREIGN_MAX):
-            if (found := await self._message(event.producer, query, after, timeout_s)) is None:
+            if (stored := await self._message(event.producer, query, after, timeout_s)) is None:
                 return None
-            writer, message = found
+            writer, message = stored
             try:
                 opened = await self._open(event.route, unpack(message.data)[0], writer)
                 meta = Envelope.unwrap(opened.meta)[1]

@@ -34,7 +34,7 @@ ATTESTATIONS_MAX: Final = 256
 def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writer: Writer) -> Identity:
     """Add the grants of a writer that the voters have recorded, and return its identity, which may have expired."""
     identity = Identity.parse(writer.identity)
-    for raw in (one for one in writer.grants if not book.has(identity.tag, one)):
+    for raw in (grant for grant in writer.grants if not book.has(identity.tag, grant)):
         with contextlib.suppress(FrameRejected):
             book.add(Grant.parse(raw), clock.now_ms())
     with contextlib.suppress(FrameRejected):
@@ -90,8 +90,8 @@ class Proofs:
         :raises GrantDenied: if this node may not read the route
         """
         if not self._owns(address, tag):
-            found = await self._attestation(address, tag, entry, unless_owner=True)
-            if found is None and not self._owns(address, tag):
+            attestation = await self._attestation(address, tag, entry, unless_owner=True)
+            if attestation is None and not self._owns(address, tag):
                 raise FrameRejected(
                     "role", f"{tag.hex()} did not own {address.short} when the entry was stored"
                 )
@@ -115,10 +115,10 @@ class Proofs:
             await asyncio.sleep(PENDING_S)
         if proof.result != "found":
             return None
-        found = self._attestations[address.text, tag] = Attestation.parse(proof.attestation)
+        attestation = self._attestations[address.text, tag] = Attestation.parse(proof.attestation)
         if len(self._attestations) > ATTESTATIONS_MAX:
             self._attestations.popitem(last=False)
-        return found if digest in found.digests else None
+        return attestation if digest in attestation.digests else None
 
     async def _try_search(self, address: Address, tag: bytes, seq: int) -> Proof:
         try:

@@ -61,9 +61,9 @@ class RowLog:
         data = self.path.read_bytes()
         self.rows = []
         for at in range(0, len(data) - _HEAD.size, BLOCK_BYTES):
-            found, size, checksum = _HEAD.unpack_from(data, at)
+            written_salt, size, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + size]
-            if found == salt and zlib.crc32(found + body) == checksum:
+            if written_salt == salt and zlib.crc32(written_salt + body) == checksum:
                 self.rows += msgspec.msgpack.decode(body, type=list[Row])
 
     def restart(self, salt: bytes) -> None:

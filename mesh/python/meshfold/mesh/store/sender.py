@@ -147,7 +147,7 @@ class Sender:
             outbox.acknowledged([Receipt(last, 0, b"")])
             return
         *parts, end = await self._store(rows, outbox.declared)
-        outbox.acknowledged([*(Receipt(sent, *one) for one in parts), Receipt(rows[-1].number, *end)])
+        outbox.acknowledged([*(Receipt(sent, *part) for part in parts), Receipt(rows[-1].number, *end)])
 
     async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
         stored = [await self._log.store(self._route, *entry, declared) for entry in _entries(rows)]
@@ -166,7 +166,7 @@ class Sender:
             lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
             if lost:
                 first = first or lost[0].number
-                receipts += [Receipt(lost[0].number - 1, *one) for one in await self._store(lost, declared)]
+                receipts += [Receipt(lost[0].number - 1, *row) for row in await self._store(lost, declared)]
                 self.refilled += sum(row.events for row in lost)
             after = rows[-1].number
         if first is not None:

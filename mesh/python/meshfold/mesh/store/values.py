@@ -92,7 +92,7 @@ class Values:
 
     def __iter__(self) -> Iterator[StoredBatch]:
         self._end_run()
-        return (found[-1] for found in self._keys.values() if found)
+        return (of_key[-1] for of_key in self._keys.values() if of_key)
 
     def apply(self, batch: StoredBatch) -> None:
         """Apply a batch.
@@ -127,7 +127,7 @@ class Values:
         ids = batch.producer, batch.incarnation
         for key, (seq, meta, payload) in sorted(rows.items(), key=lambda row: row[1][0]):
             known = self._keys.pop(key, [])
-            others = [one for one in known if (one.producer, one.incarnation) != ids]
+            others = [value for value in known if (value.producer, value.incarnation) != ids]
             value = _value(
                 batch, _Row(key, *ids, seq, batch.schema_id, meta, batch.hlc), batch.payload and payload
             )
@@ -137,7 +137,7 @@ class Values:
                 known = [value, *known]
             else:
                 known = [
-                    value if one.source == value.source and one.first_seq < seq else one for one in known
+                    value if other.source == value.source and other.first_seq < seq else other for other in known
                 ]
             self._keys[key] = known
 
@@ -145,16 +145,16 @@ class Values:
         part, payloads = Part.of(batch)
         self._end_run()
 
-        def is_included(one: StoredBatch) -> bool:
-            return part.position.has(one.source, one.first_seq, one.first_seq)
+        def is_included(batch: StoredBatch) -> bool:
+            return part.position.has(batch.source, batch.first_seq, batch.first_seq)
 
         if part.count and part.index + 1 == part.count and batch.token:
             # Values with a lower token are either among its rows, or were stored after the token had risen.
             self._keys = {
-                key: [one for one in known if one.token >= batch.token] for key, known in self._keys.items()
+                key: [value for value in known if value.token >= batch.token] for key, known in self._keys.items()
             }
         for row, payload in zip(part.rows, payloads, strict=True):
-            newer = [one for one in self._keys.get(row.key, ()) if not is_included(one)]
+            newer = [value for value in self._keys.get(row.key, ()) if not is_included(value)]
             self._keys[row.key] = [_value(batch, row, payload), *newer]
         parts = self._parts.setdefault(part.snapshot, set())
         parts.add(part.index)
@@ -168,15 +168,15 @@ class Values:
         size = 0
         name = os.urandom(8)
         for key, known in self._keys.items():
-            for one in known[-1:]:
-                more = ROW_BYTES + len(key or "") + len(one.meta) + len(one.payload or b"")
+            for newest in known[-1:]:
+                more = ROW_BYTES + len(key or "") + len(newest.meta) + len(newest.payload or b"")
                 if size and size + more > PART_BYTES:
                     groups = [*groups, []]
                     size = 0
                 row = _Row(
-                    key, one.producer, one.incarnation, one.first_seq, one.schema_id, one.meta, one.hlc
+                    key, newest.producer, newest.incarnation, newest.first_seq, newest.schema_id, newest.meta, newest.hlc
                 )
-                groups[-1].append((row, one.payload or b""))
+                groups[-1].append((row, newest.payload or b""))
                 size += more
         encode = msgspec.msgpack.encode
         return [

@@ -183,8 +183,8 @@ class HealthServer:
         try:
             if not host:
                 raise ValueError("an address is host:port")
-            found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-            self._server = _Server((str(found[0][4][0]), int(port)), pages)
+            addresses = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+            self._server = _Server((str(addresses[0][4][0]), int(port)), pages)
         except (OSError, OverflowError, ValueError) as error:
             raise ConfigError(
                 f"cannot listen on {listen}: {error}",

@@ -133,7 +133,7 @@ def _sampler(environ: Mapping[str, str]) -> tuple[float, int | None]:
         return 1.0, ROOTS_PER_S
     plain = name.removeprefix("parentbased_")
     if plain not in _SAMPLERS:
-        raise _refused(variable, name, "one of " + ", ".join(f"[parentbased_]{one}" for one in _SAMPLERS))
+        raise _refused(variable, name, "one of " + ", ".join(f"[parentbased_]{sampler}" for sampler in _SAMPLERS))
     if plain == "traceidratio":
         return _number(environ, "OTEL_TRACES_SAMPLER_ARG", 1.0, 0, 1), None
     return (1.0 if plain == "always_on" else 0.0), None
@@ -154,12 +154,12 @@ def _number(environ: Mapping[str, str], variable: str, default: float, low: floa
 
 def _resource(text: str) -> dict[str, str]:
     """Parse `key=value,key=value`. Values are percent-encoded."""
-    found: dict[str, str] = {}
+    attributes: dict[str, str] = {}
     for pair in filter(None, (part.strip() for part in text.split(","))):
         key, equals, value = pair.partition("=")
         if not equals or not key.strip():
             raise _refused("OTEL_RESOURCE_ATTRIBUTES", pair, "key=value pairs joined by commas")
-        found[key.strip()] = unquote(value.strip())
-    if len(found) > ATTRIBUTES_MAX:
-        raise _refused("OTEL_RESOURCE_ATTRIBUTES", f"{len(found)} attributes", f"at most {ATTRIBUTES_MAX}")
-    return found
+        attributes[key.strip()] = unquote(value.strip())
+    if len(attributes) > ATTRIBUTES_MAX:
+        raise _refused("OTEL_RESOURCE_ATTRIBUTES", f"{len(attributes)} attributes", f"at most {ATTRIBUTES_MAX}")
+    return attributes

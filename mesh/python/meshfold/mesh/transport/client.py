@@ -126,7 +126,7 @@ class HardenedClient(Client):
         wire.set_protocol(reader)
         self._wire = wire
         # Before anything else, so that whoever hears of this client again knows that it has subscribed.
-        wire.write(b"".join(_sub(sid, one.subject) for sid, one in self._subscribers.items()))
+        wire.write(b"".join(_sub(sid, subscriber.subject) for sid, subscriber in self._subscribers.items()))
         if not streams._io_reader._eof:
             early = bytes(streams._io_reader._buffer)
             streams._io_reader._buffer.clear()

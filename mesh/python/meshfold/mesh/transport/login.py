@@ -80,18 +80,18 @@ class Login:
 
     def options(self) -> dict[str, Any]:
         """The arguments for nats-py."""
-        found: dict[str, Any] = {}
+        options: dict[str, Any] = {}
         if self.sign is not None:
             sign = self.sign
-            found["signature_cb"] = lambda nonce: base64.b64encode(sign(nonce.encode()))
+            options["signature_cb"] = lambda nonce: base64.b64encode(sign(nonce.encode()))
         if self.jwt is not None:
             jwt = self.jwt
-            found["user_jwt_cb"] = lambda: jwt().encode()
+            options["user_jwt_cb"] = lambda: jwt().encode()
         for name in ("user", "password", "token", "tls"):
             value = getattr(self, name)
             if value is not None:
-                found[name] = value
-        return found
+                options[name] = value
+        return options
 
 
 def _read_creds(path: Path) -> tuple[str, str]:
@@ -147,10 +147,10 @@ def _claims(jwt: str) -> dict[str, Any]:
     """Return the claims of a JWT; empty if it is malformed."""
     try:
         body = jwt.split(".")[1]
-        found = json.loads(base64.urlsafe_b64decode(body + "=" * (-len(body) % 4)))
+        claims = json.loads(base64.urlsafe_b64decode(body + "=" * (-len(body) % 4)))
     except (IndexError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return claims if isinstance(claims, dict) else {}
 
 
 def jwt_expiry_s(jwt: str) -> int | None:

@@ -345,21 +345,21 @@ class NatsTransport:
         self._emit("connected", "login renewed")
 
     async def _move(self, old: Connection | None, fresh: Connection) -> None:
-        moving = [one for one in self._subscriptions if one.open]
+        moving = [subscription for subscription in self._subscriptions if subscription.open]
         try:
-            inners = await all_of(fresh.subscribe(one.subject, one.moving()) for one in moving)
+            inners = await all_of(fresh.subscribe(subscription.subject, subscription.moving()) for subscription in moving)
         except MeshfoldError:
-            for one in moving:
-                one.stayed()
+            for subscription in moving:
+                subscription.stayed()
             raise
-        servers = {one.client.server_info().get("server_id") for one in (old, fresh) if one and one.connected}
+        servers = {connection.client.server_info().get("server_id") for connection in (old, fresh) if connection and connection.connected}
         if len(servers) > 1:
             await asyncio.sleep(SUBSCRIPTION_SPREADS_S)
         self._gate.clear()
         try:
             if old is not None and old.connected:
-                for one in moving:
-                    one.drain()
+                for subscription in moving:
+                    subscription.drain()
                 # Messages on the old connection must reach the server before those on the new one.
                 with contextlib.suppress(TransportTimeout, TransportClosed):
                     await old.barrier(DRAIN_S)
@@ -369,8 +369,8 @@ class NatsTransport:
                 with contextlib.suppress(TransportTimeout):
                     await fresh.barrier(DRAIN_S)
             self._connection = fresh
-            for one, inner in zip(moving, inners, strict=True):
-                self._moved(one, inner)
+            for subscription, inner in zip(moving, inners, strict=True):
+                self._moved(subscription, inner)
         finally:
             self._gate.set()
             gated = self._gated
@@ -379,15 +379,15 @@ class NatsTransport:
             for message in gated:
                 self._send(self._connection or fresh, *message)
 
-    def _moved(self, one: NatsSubscription, inner: Interest | None) -> None:
-        one.moved(inner)
+    def _moved(self, subscription: NatsSubscription, inner: Interest | None) -> None:
+        subscription.moved(inner)
         if inner is None and self.narrow:
             # The narrow login cannot subscribe to anything else. The subscription returns with the next login.
             self._counts["subscriptions_waiting"] += 1
         elif inner is None:
-            one.open = False
-            self._subscriptions.discard(one)
-            self._emit("permission", f'the renewed login has lost its subscription to "{one.subject}"')
+            subscription.open = False
+            self._subscriptions.discard(subscription)
+            self._emit("permission", f'the renewed login has lost its subscription to "{subscription.subject}"')
 
     async def _retire(self, old: Connection) -> None:
         deadline = asyncio.get_running_loop().time() + RETIRE_S

@@ -74,7 +74,7 @@ class MeshJoinPlan:
         )
         counters = [] if self._work is None else [task.counters for task in self._work.tasks()]
         sizes = {
-            side: [one.get(side, 0) for one in counters] for side in ("left", "right")[: len(self._keys)]
+            side: [counted.get(side, 0) for counted in counters] for side in ("left", "right")[: len(self._keys)]
         }
         side = max(sizes, key=lambda side: max(sizes[side], default=0))
         if not (items := sum(sizes[side])):
@@ -83,17 +83,17 @@ class MeshJoinPlan:
             plain,
             items=items,
             largest_partition_size=max(sizes[side]),
-            hot_key_frequency=max(one.get(f"hot_{side}", 0) for one in counters) / items,
+            hot_key_frequency=max(counted.get(f"hot_{side}", 0) for counted in counters) / items,
             skew=max(sizes[side]) * self._partitions / items,
         )
 
 
 def _measure(graph: Graph) -> dict[str, int]:
     """Return, for each side, how many events a partition got, and how many of them have its most frequent key."""
-    found: dict[str, int] = {}
+    gauges: dict[str, int] = {}
     for operator in graph.operators():
         side = "right" if operator.name == "join right" else "left"
         for stage in operator.stages:
             if stage.kind == "partition":
-                found |= {side: stage.gauges["items"], f"hot_{side}": stage.gauges["hottest"]}
-    return found
+                gauges |= {side: stage.gauges["items"], f"hot_{side}": stage.gauges["hottest"]}
+    return gauges

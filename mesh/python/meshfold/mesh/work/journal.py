@@ -85,7 +85,7 @@ class Journal:
         :raises TooLarge: if they exceed `state_bytes`
         """
         size = sum(len(name) + len(data) for name, data in parts.items())
-        self._check_size(size + sum(len(one.meta) + len(one.payload) for one in outputs))
+        self._check_size(size + sum(len(output.meta) + len(output.payload) for output in outputs))
         token = self._lease.token.number
         first = next_number(self.state.number, token)
         for number in range(first, first + ATTEMPTS_MAX):

@@ -71,7 +71,7 @@ class LocalCopy:
         route = self._journal
         writer = self._me.identity
         parts = [await self._log.open(route, route.addr, frame, writer) for frame in unpack(row.frames)]
-        return msgspec.msgpack.decode(b"".join(one.payload or b"" for one in parts if one), type=Record)
+        return msgspec.msgpack.decode(b"".join(part.payload or b"" for part in parts if part), type=Record)
 
     async def add(self, record: Record, state: JournalState) -> None:
         """Write a commit that counts, and has led to this state. An error of the disk is shown as a problem of the node."""

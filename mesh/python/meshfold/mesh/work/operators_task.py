@@ -105,7 +105,7 @@ class OperatorsTask(Task):
     def _restore(self, saved: Mapping[str, bytes]) -> None:
         graph = self._graph
         operators = self._graph.operators()
-        installed = dict(zip(_part_names(one.name for one in operators), operators, strict=True))
+        installed = dict(zip(_part_names(operator.name for operator in operators), operators, strict=True))
         for name, data in saved.items():
             if name in installed:
                 restore_operator(graph, installed[name].id, msgspec.msgpack.decode(data, type=list[bytes]))

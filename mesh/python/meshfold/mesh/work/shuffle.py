@@ -60,7 +60,7 @@ def partitioned_specs(
         TaskName(name, "shuffle"),
         partial(_Shuffle, keys=keys, partitions=names, unread=[deque[_Sent]() for _ in names]),
         wiring.inputs,
-        tuple(one.inbox for one in names),
+        tuple(task.inbox for task in names),
         (),
         shape,
         # An input without a key is copied for each partition.
@@ -70,8 +70,8 @@ def partitioned_specs(
     return [
         shuffle,
         *(
-            TaskSpec(one, make, (one.inbox,), wiring.outputs, wiring.routes, shape, state_bytes)
-            for one in names
+            TaskSpec(task, make, (task.inbox,), wiring.outputs, wiring.routes, shape, state_bytes)
+            for task in names
         ),
     ]
 
@@ -95,7 +95,7 @@ class _Shuffle(Task):
     ) -> None:
         self._context = context
         self._keys = keys
-        self._inboxes = [one.inbox for one in partitions]
+        self._inboxes = [partition.inbox for partition in partitions]
         self._uncommitted = 0
         self._unread = unread
         self._saved: list[int] = []
@@ -120,9 +120,9 @@ class _Shuffle(Task):
     def committed(self, outputs: list[Output]) -> None:
         for inbox, unread, offset in zip(self._inboxes, self._unread, self._saved, strict=True):
             unread.extend(
-                _Sent(self._context.graph.incarnation, offset, one)
-                for one in outputs
-                if one.address == inbox.address
+                _Sent(self._context.graph.incarnation, offset, output)
+                for output in outputs
+                if output.address == inbox.address
             )
 
     def store_lost(self) -> list[Output]:
@@ -131,7 +131,7 @@ class _Shuffle(Task):
             if not unread or unread[-1].offset != self._sent[number]:
                 # Another node has sent the rest, so the partition may never report it.
                 self._done[number] = self._sent[number]
-        return [one.output for unread in self._unread for one in unread]
+        return [output.output for unread in self._unread for output in unread]
 
     def take(self, route: Route[Any], events: list[Event[Any]]) -> None:
         self._context.counters["read"] += len(events)

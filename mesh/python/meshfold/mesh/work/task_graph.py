@@ -148,7 +148,7 @@ class TaskGraph:
         """
         parts = self.task.save()
         head = self.head
-        outputs = [one for route, tap in self._taps.items() for one in self._drain(route, tap, token)]
+        outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap, token)]
         head.steady_ns = self._clock.now()[1]
         head.position = position
         head.counters = dict(self.counters)

@@ -132,12 +132,12 @@ class Work(Supervised):
 
     def tasks(self) -> list[TaskStatus]:
         """Return all tasks, on whichever node, as of the last seconds."""
-        found = {task: self._roster.holder(task) for task in self._candidacies}
+        holders = {task: self._roster.holder(task) for task in self._candidacies}
         return [
             TaskStatus(task, None, 0, {})
             if at is None
             else TaskStatus(task, at[0], at[1].token, dict(at[1].counters))
-            for task, at in found.items()
+            for task, at in holders.items()
         ]
 
     def ready(self, timeout: float = 15.0) -> Reply[Work]:

@@ -62,13 +62,13 @@ def restore(
     data = read_named(file, BACKUP_BYTES_MAX, "FILE")
     lock = root_lock(passphrase_file, key_file, new=False)
     with as_config_error("restore the backup"):
-        found, created = restore_backup(
+        rebuilt, created = restore_backup(
             data, folder.absolute(), lock, newer_policy=read_policy(policy), dry_run=not yes
         )
     lines = [
         f"the backup was made at {created or 'an unknown time'}",
-        f"it has the voter {found.voter}, and the control log up to entry {found.last_index}",
-        *(f"restoring it retires the voter {name}" for name in found.retired),
+        f"it has the voter {rebuilt.voter}, and the control log up to entry {rebuilt.last_index}",
+        *(f"restoring it retires the voter {name}" for name in rebuilt.retired),
         "what was decided after the backup is lost:",
         *(f"  {text}" for text in MAY_BE_LOST),
         f"start it: meshfold node run --dir {folder}"
@@ -76,7 +76,7 @@ def restore(
         else "nothing was restored: repeat this with --yes",
     ]
     emit(
-        {**asdict(found), "created": created, "restored": yes, "may_be_lost": MAY_BE_LOST},
+        {**asdict(rebuilt), "created": created, "restored": yes, "may_be_lost": MAY_BE_LOST},
         as_json=as_json,
         lines=lambda _: lines,
     )

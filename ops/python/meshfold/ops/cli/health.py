@@ -61,10 +61,10 @@ def health(
             fix="name it with --health-listen, MESHFOLD_HEALTH_LISTEN or health_listen in the file of --config",
             item="--health-listen",
         )
-    found = ask_health(chosen, "/livez" if live else "/readyz?verbose")
+    answer = ask_health(chosen, "/livez" if live else "/readyz?verbose")
     emit(
-        found,
+        answer,
         as_json=as_json,
-        lines=lambda one: ["healthy" if one["healthy"] else "not healthy", one["detail"]],
+        lines=lambda shown: ["healthy" if shown["healthy"] else "not healthy", shown["detail"]],
     )
-    raise typer.Exit(ExitCode.HOLDS if found["healthy"] else ExitCode.DOES_NOT_HOLD)
+    raise typer.Exit(ExitCode.HOLDS if answer["healthy"] else ExitCode.DOES_NOT_HOLD)

@@ -240,7 +240,7 @@ def grant(
 
     call.emit(
         replace(call, context=str(chosen.path)).run(work),
-        lambda found: [f"grant {one}" for one in found["grants"]],
+        lambda document: [f"grant {grant_id}" for grant_id in document["grants"]],
     )
 
 

@@ -35,20 +35,20 @@ def server_info(url: str) -> dict[str, Any]:
     try:
         with urllib.request.urlopen(url.rstrip("/") + "/varz", timeout=ANSWER_S) as answer:
             page = answer.read(PAGE_BYTES_MAX + 1)
-        found = json.loads(page) if len(page) <= PAGE_BYTES_MAX else None
+        document = json.loads(page) if len(page) <= PAGE_BYTES_MAX else None
     except (OSError, ValueError, urllib.error.URLError) as error:
         raise ConfigError(
             f"no nats-server answers at {url}: {error}",
             fix="start the server with -m 8222, or leave --monitor out",
             item="--monitor",
         ) from None
-    if not isinstance(found, dict) or "server_id" not in found:
+    if not isinstance(document, dict) or "server_id" not in document:
         raise ConfigError(
             f"what answers at {url} is not a nats-server",
             fix="name its monitoring address, or leave --monitor out",
             item="--monitor",
         )
-    return found
+    return document
 
 
 def monitor_check(facts: Mapping[str, Any]) -> Check:

@@ -26,7 +26,7 @@ def actors_of(modules: list[str] | None) -> dict[str, Any]:
 
     :raises ConfigError: if one cannot be imported, or has no actor
     """
-    found: dict[str, Any] = {}
+    actors: dict[str, Any] = {}
     for given in modules or ():
         try:
             module = (
@@ -39,8 +39,8 @@ def actors_of(modules: list[str] | None) -> dict[str, Any]:
         own = {key: value for key, value in vars(module).items() if _is_actor(value)}
         if not own:
             raise ConfigError(f"{module!r} has no Actor class or @actor function", item="--actors")
-        found |= own
-    return found
+        actors |= own
+    return actors
 
 
 def _import_file(file: Path) -> ModuleType:

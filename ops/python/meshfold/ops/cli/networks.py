@@ -95,14 +95,14 @@ def check(
     """
     from meshfold.ops.cli.network_files import review
 
-    found = review(file, actors, config)
-    lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in found[f"{kind}s"]]
-    lines += [f"needs --allow-{effect}" for effect in found["effects"]]
+    reviewed = review(file, actors, config)
+    lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in reviewed[f"{kind}s"]]
+    lines += [f"needs --allow-{effect}" for effect in reviewed["effects"]]
     lines.append(
-        f"{file}: {found['actors']} actors, {len(found['errors'])} errors, {len(found['warnings'])} warnings"
+        f"{file}: {reviewed['actors']} actors, {len(reviewed['errors'])} errors, {len(reviewed['warnings'])} warnings"
     )
-    emit(found, as_json=as_json, lines=lambda _: lines)
-    raise typer.Exit(1 if found["errors"] or (strict and found["warnings"]) else 0)
+    emit(reviewed, as_json=as_json, lines=lambda _: lines)
+    raise typer.Exit(1 if reviewed["errors"] or (strict and reviewed["warnings"]) else 0)
 
 
 @app.command()

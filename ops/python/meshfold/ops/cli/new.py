@@ -43,8 +43,8 @@ def new_app(
     emit(
         {"folder": str(folder), "files": [source.stem for source in sources]},
         as_json=as_json,
-        lines=lambda found: [
-            f"created {', '.join(found['files'])}",
+        lines=lambda document: [
+            f"created {', '.join(document['files'])}",
             "",
             f"  cd {shlex.quote(str(folder))}",
             "  python -m unittest    # needs no running mesh",

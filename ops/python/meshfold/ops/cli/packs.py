@@ -32,8 +32,8 @@ def key(
     from meshfold.security.pack_key import PackKey
 
     created = not file.exists()
-    found = PackKey.create(file) if created else PackKey(file)
-    emit({"key": found.public, "created": created}, as_json=as_json, lines=lambda _: [found.public])
+    pack_key = PackKey.create(file) if created else PackKey(file)
+    emit({"key": pack_key.public, "created": created}, as_json=as_json, lines=lambda _: [pack_key.public])
 
 
 @app.command()
@@ -51,7 +51,7 @@ def build(
     """
     from meshfold.ops.packs import Pack, PackKey, build_pack
 
-    path = build_pack(folder, out, keys=[PackKey(one) for one in keys or ()])
+    path = build_pack(folder, out, keys=[PackKey(key_file) for key_file in keys or ()])
     document = _document(Pack.inspect(path)) | {"file": str(path)}
     emit(document, as_json=as_json, lines=lambda _: [f"built {path}, {'signed' if keys else 'not signed'}"])
 
@@ -101,7 +101,7 @@ def ls(config: Config = None, as_json: AsJson = False) -> None:
     from meshfold.ops.packs import Packs
 
     packs = Packs.open(config)
-    rows = [_row(packs, one) for one in packs.ids()]
+    rows = [_row(packs, pack_id) for pack_id in packs.ids()]
     lines = [
         f"{row['id']:<24} {row['state']:<10} {row.get('error') or ', '.join(row['templates'])}"
         for row in rows

@@ -35,15 +35,15 @@ def run_on_mesh(
     needs_keys: bool = True,
 ) -> T:
     """Run `work(node)` in the mesh of `context`. Raises as `Invocation.run` does."""
-    found, _ = find_mesh(context, None, options)
+    mesh_context, _ = find_mesh(context, None, options)
     with contextlib.ExitStack() as held:
-        if publishing and found.member:
+        if publishing and mesh_context.member:
             # Two processes with the same identity would be reported as a cloned node.
             fix = "let a further node join with `meshfold invite` and `meshfold join`, and pass its context.json as --context"
             held.enter_context(
-                FolderLock(found.state_dir, "process that publishes with this identity", fix=fix)
+                FolderLock(mesh_context.state_dir, "process that publishes with this identity", fix=fix)
             )
-        return asyncio.run(_run(found, work, quiet=not publishing, needs_keys=needs_keys))
+        return asyncio.run(_run(mesh_context, work, quiet=not publishing, needs_keys=needs_keys))
 
 
 async def _run(context: Context, work: Callable[[Node], Awaitable[T]], *, quiet: bool, needs_keys: bool) -> T:

@@ -72,7 +72,7 @@ def install(
     emit(
         {"units": [str(out / unit) for unit in units], "start": start},
         as_json=as_json,
-        lines=lambda found: [*(f"wrote {path}" for path in found["units"]), f"start with: {start}"],
+        lines=lambda document: [*(f"wrote {path}" for path in document["units"]), f"start with: {start}"],
     )
 
 

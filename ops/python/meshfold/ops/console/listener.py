@@ -20,11 +20,11 @@ def listen_on(address: str) -> socket.socket:
         raise ConfigError("the console needs the extra `ui`", fix="pip install starlette uvicorn", item="ui")
     host, _, port = address.rpartition(":")
     try:
-        family, *_, found = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0]
+        family, *_, socket_address = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0]
         if int(port) not in range(65536):
             raise ValueError("there is no such port")
-        if ipaddress.ip_address(found[0]).is_loopback:
-            return socket.create_server((found[0], int(port)), family=family)
+        if ipaddress.ip_address(socket_address[0]).is_loopback:
+            return socket.create_server((socket_address[0], int(port)), family=family)
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"cannot listen on {address}: {error}",

@@ -31,7 +31,7 @@ class MessageCounter:
 
     def feed(self, chunk: bytes) -> int:
         """Process the next bytes. Return how many messages begin in them."""
-        found = 0
+        count = 0
         at = 0
         while at < len(chunk):
             if self._skip:
@@ -48,9 +48,9 @@ class MessageCounter:
             at = end + 1
             size = line.rsplit(None, 1)[-1] if line.startswith(_CARRIES) else b""
             if size.isdigit():
-                found += 1
+                count += 1
                 self._skip = int(size) + len(b"\r\n")
-        return found
+        return count
 
 
 class WireTap:

@@ -59,8 +59,8 @@ def create_backup(folder: Path, lock: RootLock) -> bytes:
 
 def _files(folder: Path) -> dict[str, int]:
     """Return the inode of each file by its relative path."""
-    found = (path for pattern in PATTERNS for path in folder.glob(pattern))
-    paths = sorted(path for path in found if path.is_file() and not path.name.startswith(LEFT_OUT))
+    matching = (path for pattern in PATTERNS for path in folder.glob(pattern))
+    paths = sorted(path for path in matching if path.is_file() and not path.name.startswith(LEFT_OUT))
     if sum(path.stat().st_size for path in paths) > BACKUP_BYTES_MAX // 2:
         raise ConfigError(
             f"{folder} is too large for a backup", fix="move other files out of it", item="--dir"

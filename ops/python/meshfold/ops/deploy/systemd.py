@@ -120,7 +120,7 @@ def cluster_config(accounts: BrokerAccounts, urls: str) -> str:
     :raises ConfigError: if the URLs have different ports
     """
     servers = [urlsplit(url) for url in urls.split(",")]
-    port, *others = {one.port or NATS_PORT for one in servers}
+    port, *others = {server.port or NATS_PORT for server in servers}
     if others:
         raise ConfigError(
             f"the servers {urls} have different ports", fix="use one port on all hosts", item="--nats"
@@ -131,10 +131,10 @@ def cluster_config(accounts: BrokerAccounts, urls: str) -> str:
     )
     if len(servers) > 1:
         password = secrets.token_hex(24)
-        hosts = (one.netloc.removesuffix(f":{port}") for one in servers)
+        hosts = (server.netloc.removesuffix(f":{port}") for server in servers)
         routes = json.dumps([f"nats://route:{password}@{host}:{CLUSTER_PORT}" for host in hosts])
         text += (
-            f"{_SERVERS}{' '.join(str(one.hostname) for one in servers)}\n"
+            f"{_SERVERS}{' '.join(str(server.hostname) for server in servers)}\n"
             f"cluster {{\n{CLUSTER_OPTIONS}  port: {CLUSTER_PORT}\n"
             f'  authorization {{ user: route, password: "{password}" }}\n  routes: {routes}\n}}\n'
         )

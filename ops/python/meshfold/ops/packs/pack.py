@@ -78,14 +78,14 @@ def _signers(files: Mapping[str, bytes]) -> tuple[str, ...]:
 
 
 def _check_files(manifest: PackManifest, files: Mapping[str, bytes]) -> None:
-    found = {path: pack_digest(data) for path, data in files.items() if path not in (MANIFEST, SIGNATURES)}
-    for path in sorted({*found, *manifest.files}):
-        if found.get(path) != manifest.files.get(path):
+    digests = {path: pack_digest(data) for path, data in files.items() if path not in (MANIFEST, SIGNATURES)}
+    for path in sorted({*digests, *manifest.files}):
+        if digests.get(path) != manifest.files.get(path):
             raise PackRefused(
                 f"{path!r:.100} was changed, added or removed after the pack was built",
                 fix="get the pack again from its author",
                 reason="digest",
             )
     for name, template in manifest.templates.items():
-        if template.file not in found:
+        if template.file not in digests:
             raise PackRefused(f"the file of {name} is not in the pack: {template.file!r:.100}", reason="path")

@@ -130,9 +130,9 @@ class Packs:
 
     def ids(self) -> list[str]:
         """Return the ids of the loaded packs, ordered by name and version."""
-        found = [match for path in self.folder.glob("*@*") if (match := _ID.fullmatch(path.name))]
-        found.sort(key=lambda match: (match[1], [int(number) for number in match.groups()[1:]]))
-        return [match[0] for match in found]
+        matches = [match for path in self.folder.glob("*@*") if (match := _ID.fullmatch(path.name))]
+        matches.sort(key=lambda match: (match[1], [int(number) for number in match.groups()[1:]]))
+        return [match[0] for match in matches]
 
     def get(self, pack_id: str) -> Pack:
         """Read and verify a loaded pack.
@@ -158,7 +158,7 @@ class Packs:
         :raises ConfigError: if other users can change the folder, or the pack needs `meshfold[wasm]`
         """
         wanted, _, own = name.partition("/")
-        ids = [one for one in self.ids() if f"{one}.".startswith((f"{wanted}.", f"{wanted}@"))]
+        ids = [pack_id for pack_id in self.ids() if f"{pack_id}.".startswith((f"{wanted}.", f"{wanted}@"))]
         if not ids:
             raise WiringError(
                 f"no pack {wanted!r:.100} is loaded in {self.folder}",
@@ -169,7 +169,7 @@ class Packs:
         if not self.allows(pack):
             raise _untrusted(pack)
         if own not in pack.manifest.templates:
-            raise unknown("template", name, [f"{wanted}/{one}" for one in pack.manifest.templates])
+            raise unknown("template", name, [f"{wanted}/{declared}" for declared in pack.manifest.templates])
         if not self.trusts(pack):
             self.used_unsigned.add(pack.id)
         if (pack.digest, own) not in self._made:
@@ -184,8 +184,8 @@ class Packs:
         return self.folder / pack_id
 
     def _check_owner(self) -> None:
-        found = self.folder.stat()
-        if not is_trusted(found) or found.st_mode & 0o002:
+        status = self.folder.stat()
+        if not is_trusted(status) or status.st_mode & 0o002:
             raise ConfigError(
                 f"other users can change the packs in {self.folder}",
                 fix="use a folder of your own",

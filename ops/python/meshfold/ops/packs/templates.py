@@ -69,11 +69,11 @@ def _instance(settings: object, *source: Any) -> Actor:
 
 
 def _from_wheel(name: str, data: bytes, site: Path) -> type[Actor]:
-    found = Wheel(data, site).load(name)
-    if isinstance(found, FunctionActor):
-        return found.kind
-    if isinstance(found, type) and issubclass(found, Actor):
-        return found
+    loaded = Wheel(data, site).load(name)
+    if isinstance(loaded, FunctionActor):
+        return loaded.kind
+    if isinstance(loaded, type) and issubclass(loaded, Actor):
+        return loaded
     raise PackRefused(f"the entry point {name} is not an Actor class or an @actor function", reason="code")
 
 
@@ -132,10 +132,10 @@ def check_declaration(pack: Pack, name: str, made: Blueprint | NetworkTemplate) 
     :raises PackRefused: if it has others
     """
     declared = pack.manifest.templates[name]
-    found = describe(pack, name, made)
+    actual = describe(pack, name, made)
     for part in ("inputs", "outputs", "parameters", "effects"):
         said = sorted(getattr(declared, part))
-        real = sorted(getattr(found, part))
+        real = sorted(getattr(actual, part))
         if said != real:
             raise PackRefused(
                 f"{pack.id}/{name} has the {part} {real}, but its manifest declares {said}",

@@ -120,7 +120,7 @@ class _Function:
 def _signature(kind: object) -> tuple[list[str], list[str | None]] | None:
     if not isinstance(kind, wasmtime.FuncType):
         return None
-    return [str(one) for one in kind.params], [str(one) for one in kind.results]
+    return [str(value_type) for value_type in kind.params], [str(value_type) for value_type in kind.results]
 
 
 class _WasmActor(Actor):

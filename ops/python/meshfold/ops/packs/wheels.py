@@ -95,11 +95,11 @@ class Wheel:
             ) from error
 
     def _check_installed(self) -> None:
-        found = {
+        installed = {
             path.relative_to(self._site).as_posix(): path for path in self._site.rglob("*") if path.is_file()
         }
-        for name in sorted({*found, *self._files}):
-            if name not in found or found[name].read_bytes() != self._files.get(name):
+        for name in sorted({*installed, *self._files}):
+            if name not in installed or installed[name].read_bytes() != self._files.get(name):
                 raise PackRefused(
                     f"{self._site / name} was changed after the pack was loaded",
                     fix="remove the pack, and load it again",

@@ -138,4 +138,4 @@ class PayloadServer:
 
 
 def _limit(decision: Decision, kind: CaveatKind) -> int | None:
-    return min((limit for found, limit in decision.limits if found == kind), default=None)
+    return min((limit for limited, limit in decision.limits if limited == kind), default=None)

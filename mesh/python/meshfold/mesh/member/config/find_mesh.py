@@ -48,12 +48,12 @@ def find_mesh(
                 fix="make one with `meshfold init`, or join one with `meshfold join`",
                 item="dir",
             )
-    found = Context.load(chosen if chosen is not None else environ.get("MESHFOLD_CONTEXT"))
-    if found.embedded:
+    loaded = Context.load(chosen if chosen is not None else environ.get("MESHFOLD_CONTEXT"))
+    if loaded.embedded:
         # This mesh has its own server, and NATS_* variables are for another one.
         environ = {key: value for key, value in environ.items() if not key.startswith("NATS_")}
         settings = load_settings(config, environ=environ, options=options)
-    return with_settings(found, settings, environ), settings
+    return with_settings(loaded, settings, environ), settings
 
 
 def _is_nats_context(name: str, environ: Mapping[str, str]) -> bool:

@@ -164,10 +164,10 @@ def load_settings(
     """
     environ = os.environ if environ is None else environ
     chosen = path or _default_file(environ)
-    found = _read(chosen) if chosen is not None else {}
-    node = dict(found.get("node", {})) if isinstance(found.get("node", {}), dict) else found["node"]
+    document = _read(chosen) if chosen is not None else {}
+    node = dict(document.get("node", {})) if isinstance(document.get("node", {}), dict) else document["node"]
     if chosen is not None:
-        _convert({**found, "node": node}, chosen)
+        _convert({**document, "node": node}, chosen)
         node |= {key: _beside(chosen, node[key]) for key in _PATHS if key in node}
     for variable, value in _variables(environ).items():
         setting = _VARIABLES[variable]
@@ -181,11 +181,11 @@ def load_settings(
 def load_pack_settings(path: Path | None = None) -> PackSettings:
     """Read the settings of packs. The file is found, and errors are raised, as in `load_settings`."""
     chosen = path or _default_file(os.environ)
-    found = PackSettings() if chosen is None else _convert(_read(chosen), chosen).packs
-    if chosen is not None and found.dir is not None:
-        found.dir = _beside(chosen, found.dir)
+    settings = PackSettings() if chosen is None else _convert(_read(chosen), chosen).packs
+    if chosen is not None and settings.dir is not None:
+        settings.dir = _beside(chosen, settings.dir)
     trust = os.environ.get("MESHFOLD_PACKS_TRUST", "").replace(",", " ").split()
-    return PackSettings(trust=trust or found.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or found.dir)
+    return PackSettings(trust=trust or settings.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or settings.dir)
 
 
 def _default_file(environ: Mapping[str, str]) -> Path | None:
@@ -279,7 +279,7 @@ def _convert(document: dict[str, Any], path: Path | None) -> Settings:
 
 def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Suggest a known name that is similar, apart from the common prefix."""
-    ends = sorted(one.removeprefix(prefix) for one in known if one.startswith(prefix))
+    ends = sorted(candidate.removeprefix(prefix) for candidate in known if candidate.startswith(prefix))
     close = difflib.get_close_matches(name.removeprefix(prefix), ends, n=1)
     if close:
         return f"did you mean {prefix}{close[0]}?"

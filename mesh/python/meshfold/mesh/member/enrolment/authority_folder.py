@@ -186,7 +186,7 @@ class AuthorityFolder:
         """
         for folder in (path, path / "issuer", path / "invites"):
             folder.mkdir(exist_ok=True, mode=0o700)
-        for name in (*(f"issuer/{one}" for one in _OWN), *_COPIED):
+        for name in (*(f"issuer/{own}" for own in _OWN), *_COPIED):
             write_private(path / name, files[name])
         return cls.open(path)
 
@@ -316,7 +316,7 @@ class AuthorityFolder:
             # Logins that were signed since the last revocation are dated at least a second after it.
             until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)
         self._revoked = _Revoked(
-            sorted(one.hex() for one in revoked),
+            sorted(login.hex() for login in revoked),
             {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
             {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s},
         )

@@ -81,7 +81,7 @@ def init_mesh(
     """
     check_urls(url)
     check_voters(voters)
-    for what, name in (("mesh", mesh), *(("voter", one) for one in voters)):
+    for what, name in (("mesh", mesh), *(("voter", voter) for voter in voters)):
         if not 0 < len(name) <= NAME_CHARS_MAX or escape_token(name) != name:
             raise ConfigError(
                 f"{name!r} cannot be the name of a {what}", fix="use a-z, 0-9 and -, at most 48", item=what

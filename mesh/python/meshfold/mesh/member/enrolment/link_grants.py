@@ -23,7 +23,7 @@ _ALL_EPOCHS: Final = (Caveat(CaveatKind.EPOCHS, (0, 2**32 - 1)),)
 
 def selects(patterns: Iterable[str], address: str) -> bool:
     """Return whether a pattern matches. What came from another site needs a pattern that names that site."""
-    return any(pattern_covers(one, address) and is_mirror(one) == is_mirror(address) for one in patterns)
+    return any(pattern_covers(pattern, address) and is_mirror(pattern) == is_mirror(address) for pattern in patterns)
 
 
 def link_capabilities(
@@ -33,12 +33,12 @@ def link_capabilities(
     # The keys of a mirror only reveal the sealed frames in it.
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if blind else Action.REPLAY_READ | Action.META_READ
-    found = [
-        Capability(forwarding, one, _ALL_EPOCHS) if is_mirror(one) else Capability(sending, one)
-        for one in routes
+    rights = [
+        Capability(forwarding, pattern, _ALL_EPOCHS) if is_mirror(pattern) else Capability(sending, pattern)
+        for pattern in routes
     ]
-    found += [Capability(Action.OWN, one) for one in accept if is_mirror(one)]
-    return [(one, Capability(Action.REPLAY_READ, f"{_INVITATIONS}{invitation}.>")) for one in found]
+    rights += [Capability(Action.OWN, pattern) for pattern in accept if is_mirror(pattern)]
+    return [(right, Capability(Action.REPLAY_READ, f"{_INVITATIONS}{invitation}.>")) for right in rights]
 
 
 def is_link_grant(grant: Grant, invitation: str = "") -> bool:
@@ -50,8 +50,8 @@ def is_link_grant(grant: Grant, invitation: str = "") -> bool:
 
 def carried(grants: Iterable[Grant], invitation: str = "") -> list[str]:
     """Return the patterns of the routes that these grants let leave the site."""
-    found = (grant.capabilities[0] for grant in grants if is_link_grant(grant, invitation))
-    return [one.pattern for one in found if one.actions & Action.REPLAY_READ]
+    rights = (grant.capabilities[0] for grant in grants if is_link_grant(grant, invitation))
+    return [right.pattern for right in rights if right.actions & Action.REPLAY_READ]
 
 
 def carries(grants: Iterable[Grant], address: str, invitation: str = "") -> bool:

@@ -267,9 +267,9 @@ def identity_of(context: Context, name: str) -> Identity:
 
     :raises ConfigError: if there is none
     """
-    found = read_identity(context.state_dir / "nodes" / escape_token(name))
-    if found is None:
+    identity = read_identity(context.state_dir / "nodes" / escape_token(name))
+    if identity is None:
         raise ConfigError(
             f"no node named {name!r} was ever here", fix="`meshfold status` lists them", item=name
         )
-    return found
+    return identity

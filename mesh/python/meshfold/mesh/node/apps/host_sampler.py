@@ -33,11 +33,11 @@ class Top:
     mark: str
 
 
-def _numbers(found: Any) -> dict[str, float]:
+def _numbers(figures: Any) -> dict[str, float]:
     """Return the numeric fields of a psutil result. Empty if this host has no such counters."""
-    if found is None:
+    if figures is None:
         return {}
-    return {key: float(value) for key, value in found._asdict().items() if isinstance(value, (int, float))}
+    return {key: float(value) for key, value in figures._asdict().items() if isinstance(value, (int, float))}
 
 
 def _measure() -> dict[str, dict[str, float]]:
@@ -45,7 +45,7 @@ def _measure() -> dict[str, dict[str, float]]:
     cores: list[float] = psutil.cpu_percent(percpu=True)
     network = _numbers(psutil.net_io_counters())
     load = psutil.getloadavg()
-    found = {
+    measured = {
         "cpu": {"percent": sum(cores) / max(1, len(cores))},
         "cpu-times": _numbers(psutil.cpu_times()),
         "cpu-stats": _numbers(psutil.cpu_stats()),
@@ -59,7 +59,7 @@ def _measure() -> dict[str, dict[str, float]]:
         "net-received": {"value": network.get("bytes_recv", 0.0)},
         "process-count": {"count": float(len(psutil.pids()))},
     }
-    return found | {f"cpu-core-{core}": {"percent": percent} for core, percent in enumerate(cores)}
+    return measured | {f"cpu-core-{core}": {"percent": percent} for core, percent in enumerate(cores)}
 
 
 #: The streams of every host. There is one more for each core.
@@ -79,10 +79,10 @@ TOP_SCHEMA: Schema[Top] = Schema.json(Top, name="host-top")
 
 def routes_of(owner: str = "edge") -> dict[str, Route[Any]]:
     """Return the routes by stream name. Only `heartbeat` is sent in plaintext."""
-    found: dict[str, Route[Any]] = {name: route(owner, "host", name, schema=SCHEMA) for name in _streams()}
-    found["top"] = route(owner, "host", "top", schema=TOP_SCHEMA)
-    found["heartbeat"] = route(owner, "host", "heartbeat", schema=SCHEMA, secrecy="none")
-    return found
+    routes: dict[str, Route[Any]] = {name: route(owner, "host", name, schema=SCHEMA) for name in _streams()}
+    routes["top"] = route(owner, "host", "top", schema=TOP_SCHEMA)
+    routes["heartbeat"] = route(owner, "host", "heartbeat", schema=SCHEMA, secrecy="none")
+    return routes
 
 
 class Sampler:
@@ -121,8 +121,8 @@ class Sampler:
 
 
 def _top() -> list[tuple[str, float]]:
-    found: list[tuple[str, float]] = []
+    usages: list[tuple[str, float]] = []
     for process in psutil.process_iter(["name", "cpu_percent"]):
         info = process.info
-        found.append((str(info["name"]), float(info["cpu_percent"] or 0.0)))
-    return sorted(found, key=lambda row: row[1], reverse=True)[:PROCESSES]
+        usages.append((str(info["name"]), float(info["cpu_percent"] or 0.0)))
+    return sorted(usages, key=lambda row: row[1], reverse=True)[:PROCESSES]

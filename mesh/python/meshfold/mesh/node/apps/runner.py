@@ -88,14 +88,14 @@ def load_app(name: str | None, read: list[str]) -> App:
         return reader(read)
     module, _, attribute = name.partition(":")
     try:
-        found: Any = getattr(import_user_module(module, "app"), attribute)
+        app: Any = getattr(import_user_module(module, "app"), attribute)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(
             f"no app {name!r}: {error}", fix="sampler, reader or package.module:function", item="app"
         ) from None
-    if not inspect.iscoroutinefunction(found):
+    if not inspect.iscoroutinefunction(app):
         raise ConfigError(f"{name} is not an `async def app(node, stop)`", item="app")
-    return found  # type: ignore[no-any-return]
+    return app  # type: ignore[no-any-return]
 
 
 def run_app(node: Node, app: App) -> None:

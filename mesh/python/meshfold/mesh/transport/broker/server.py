@@ -36,14 +36,14 @@ def find_server() -> str:
 
     :raises ConfigError: if there is none
     """
-    found = shutil.which("nats-server", path=sysconfig.get_path("scripts")) or shutil.which("nats-server")
-    if found is None:
+    program = shutil.which("nats-server", path=sysconfig.get_path("scripts")) or shutil.which("nats-server")
+    if program is None:
         raise ConfigError(
             "no nats-server found",
             fix="pip install 'meshfold[server]', or put one on PATH",
             item="nats-server",
         )
-    return found
+    return program
 
 
 def server_version() -> str:

@@ -67,13 +67,13 @@ class Catalog:
         self._log = log
 
     def _get(self, key: str, kind: type[T]) -> T | None:
-        found = self._log.state.values.get(PREFIX + key)
-        return None if found is None else msgspec.msgpack.decode(found.value, type=kind)
+        saved = self._log.state.values.get(PREFIX + key)
+        return None if saved is None else msgspec.msgpack.decode(saved.value, type=kind)
 
     def _all(self, prefix: str, kind: type[T]) -> dict[str, T]:
         return {
-            key.removeprefix(PREFIX + prefix): msgspec.msgpack.decode(found.value, type=kind)
-            for key, found in self._log.state.snapshot(PREFIX + prefix).items()
+            key.removeprefix(PREFIX + prefix): msgspec.msgpack.decode(saved.value, type=kind)
+            for key, saved in self._log.state.snapshot(PREFIX + prefix).items()
         }
 
     async def _put(self, key: str, record: object) -> None:
@@ -111,8 +111,8 @@ class Catalog:
 
     def usage(self, address: str, generation: str) -> Usage:
         """The usage of a route as it was saved last."""
-        found = self._get(f"usage/{address}", Usage) or Usage(generation)
-        return found if found.generation == generation else Usage(generation, mark=found.mark)
+        usage = self._get(f"usage/{address}", Usage) or Usage(generation)
+        return usage if usage.generation == generation else Usage(generation, mark=usage.mark)
 
     def writer(self, address: str, tag: bytes) -> Writer | None:
         """A writer of a route."""

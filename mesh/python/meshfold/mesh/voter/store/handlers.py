@@ -154,8 +154,8 @@ class StoreHandlers:
         """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
         address = Address.parse(route)
         book = self._trust.book
-        held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
-        owns = any(one.actions & Action.OWN and matches(one.pattern, address) for one in held)
+        held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
+        owns = any(capability.actions & Action.OWN and matches(capability.pattern, address) for capability in held)
         if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
             action = Action.REPLAY_READ
         book.require(sender.tag, Action.OWN if owns else action, address)
@@ -178,12 +178,12 @@ class StoreHandlers:
 
     def _writer(self, identity: Identity, address: Address) -> Writer:
         grants = sorted(self._trust.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
-        owning = [grant for grant in grants if any(one.actions & Action.OWN for one in grant.capabilities)]
+        owning = [grant for grant in grants if any(capability.actions & Action.OWN for capability in grant.capabilities)]
         return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
 
     async def _reserve(self, ledger: Ledger, routes: dict[str, RouteRecord]) -> None:
         await self._stream.reserve(
-            ledger.head.stream, sum(one.retention.size_bytes for one in routes.values())
+            ledger.head.stream, sum(stored.retention.size_bytes for stored in routes.values())
         )
 
     def _check_limits(self, sender: Identity, ledger: Ledger, address: str) -> None:
@@ -191,7 +191,7 @@ class StoreHandlers:
             is_new = self._catalog.writer(address, sender.tag) is None
             full = is_new and len(self._catalog.writers(address)) >= WRITERS_MAX
         else:
-            founded = sum(one.founder == sender.tag for one in ledger.routes.values())
+            founded = sum(stored.founder == sender.tag for stored in ledger.routes.values())
             full = len(ledger.routes) >= ROUTES_MAX or founded >= ROUTES_EACH_MAX
         if full:
             raise TooLarge(
@@ -234,18 +234,18 @@ class StoreHandlers:
         since_ns = query.since_ns
         if since_ns is None:
             # The newest entry that was counted. The subject's last message could be a foreign one.
-            since_ns = min(self._usage(one.text).newest.time_ns for one in addresses)
+            since_ns = min(self._usage(address.text).newest.time_ns for address in addresses)
         for action in (Action.META_READ, Action.PAYLOAD_OPEN):
             since_ns = max(
                 since_ns,
-                *(self._trust.book.opens_since(sender.tag, action, one) * 10**6 for one in addresses),
+                *(self._trust.book.opens_since(sender.tag, action, address) * 10**6 for address in addresses),
             )
         seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
         subjects = sorted(self._stream.entries_subject(address.text) for address in addresses)
         backlog = await self._stream.consume(
             name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
         )
-        states = {one.text: state for one in addresses if (state := self._state(one.text)) is not None}
+        states = {address.text: state for address in addresses if (state := self._state(address.text)) is not None}
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
         return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:])
 
@@ -305,8 +305,8 @@ class StoreHandlers:
     async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
         """Answer `durable_routes`: contract and secrecy of the durable routes that the sender may read."""
         book = self._trust.book
-        held = (one for grant in book.grants_of(sender.tag) for one in grant.capabilities)
-        patterns = {one.pattern for one in held if one.actions & Action.META_READ}
+        held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
+        patterns = {capability.pattern for capability in held if capability.actions & Action.META_READ}
         patterns.update(carried(book.grants_of(sender.tag)))
         listed = [
             ListedRoute(address, record.contract, record.secrecy)
@@ -362,12 +362,12 @@ class StoreHandlers:
                 break
             after = message.seq
             with contextlib.suppress(FrameRejected):
-                found = Attestation.parse(message.data)
-                found.verify(self._me.context.cluster, address, writer.node_pub, signers)
-                if found.first_seq > query.seq:
+                attestation = Attestation.parse(message.data)
+                attestation.verify(self._me.context.cluster, address, writer.node_pub, signers)
+                if attestation.first_seq > query.seq:
                     break
-                if found.last_seq >= query.seq:
-                    return Proof("found", attestation=found.raw)
+                if attestation.last_seq >= query.seq:
+                    return Proof("found", attestation=attestation.raw)
         else:
             return Proof("more", after=after)
         if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):

@@ -78,8 +78,8 @@ class Scrubber:
 
     async def _is_readable(self, ledger: Ledger, address: str) -> bool:
         usage = ledger.usage(address)
-        ends = [one.last_seq for one in usage.spans]
-        missing = [one.entries for one in usage.spans]
+        ends = [span.last_seq for span in usage.spans]
+        missing = [span.entries for span in usage.spans]
         starts = [usage.floor_seq, *(end + 1 for end in ends)]
         newest = usage.newest.seq
         reader = self._reader(ledger, address)

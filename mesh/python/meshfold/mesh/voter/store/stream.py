@@ -57,13 +57,13 @@ def _malformed(what: object) -> StoreUnavailable:
 
 def _parse_time(text: str) -> int:
     """Return ns since 1970. `datetime` alone would drop the last three digits."""
-    found = re.fullmatch(r"([^.Z]+)(?:\.(\d{1,9}))?Z", text)
+    match = re.fullmatch(r"([^.Z]+)(?:\.(\d{1,9}))?Z", text)
     try:
-        seconds = datetime.fromisoformat(f"{found[1]}Z" if found else "").timestamp()
+        seconds = datetime.fromisoformat(f"{match[1]}Z" if match else "").timestamp()
     except ValueError:
         raise _malformed(text[:40]) from None
-    assert found is not None
-    return int(seconds) * 10**9 + int((found[2] or "").ljust(9, "0"))
+    assert match is not None
+    return int(seconds) * 10**9 + int((match[2] or "").ljust(9, "0"))
 
 
 def _format_time(time_ns: int) -> str:
@@ -183,7 +183,7 @@ class Stream:
 
     @property
     def _subjects(self) -> list[str]:
-        return [self._connection.subjects.every(one) for one in ("s", "sc", "sp")]
+        return [self._connection.subjects.every(kind) for kind in ("s", "sc", "sp")]
 
     async def _call(self, what: str, kind: type[T], **body: object) -> T:
         transport = self._connection.transport
@@ -231,8 +231,8 @@ class Stream:
 
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
-        found = await self._call("STREAM.NAMES", _Answer, subject=self._connection.subjects.every("s"))
-        return found.streams[0] if found.streams else None
+        answer = await self._call("STREAM.NAMES", _Answer, subject=self._connection.subjects.every("s"))
+        return answer.streams[0] if answer.streams else None
 
     async def create(self, reserved_bytes: int) -> str:
         """Create the stream with space for routes of this size in all, and return its name."""

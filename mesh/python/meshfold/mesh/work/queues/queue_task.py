@@ -226,16 +226,16 @@ class QueueTask(Task):
         held = {ticket: job for ticket, _, _, job in rows}
         expired: list[int] = []
         results: list[Event[Any]] = []
-        for one in query.outcomes:
-            if (job := held.pop(one.ticket, None)) is None:
-                expired.append(one.ticket)
-            elif one.how != "ack":
-                table.nack(one.ticket, one.how == "retry", one.reason or "given back", now)
+        for outcome in query.outcomes:
+            if (job := held.pop(outcome.ticket, None)) is None:
+                expired.append(outcome.ticket)
+            elif outcome.how != "ack":
+                table.nack(outcome.ticket, outcome.how == "retry", outcome.reason or "given back", now)
             else:
-                table.ack(one.ticket)
-                if one.result is not None and route is not None:
-                    results.append(with_payload(job, route, one.result))
-                    self._result_bytes += len(one.result)
+                table.ack(outcome.ticket)
+                if outcome.result is not None and route is not None:
+                    results.append(with_payload(job, route, outcome.result))
+                    self._result_bytes += len(outcome.result)
         if route is not None:
             derive_all(self._graph, route, results, self.settings.name, ())
         return self._remember(query.member, query.number, expired)

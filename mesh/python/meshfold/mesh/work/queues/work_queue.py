@@ -76,7 +76,7 @@ class WorkQueue(Generic[T]):
         with self._lock:
             if self.closed:
                 raise WiringError(f"{self.name} was closed", fix="declare it again", item=self.name)
-            self._consumers = [one for one in self._consumers if not one.closed]
+            self._consumers = [consumer for consumer in self._consumers if not consumer.closed]
             if len(self._consumers) >= CONSUMERS_MAX:
                 raise WiringError(
                     f"this node has {CONSUMERS_MAX} consumers of {self.name} already",
